@@ -201,10 +201,10 @@ impl RemoteLoad {
         let log = loop {
             nodes.wait_for_elections(&mut client);
             let replies = exchange(&mut client, nodes, [ClientRequest::command(&create)]);
-            let [Reply::Appended { result, .. }] = &replies[..] else {
+            let [Reply::Appended { results, .. }] = &replies[..] else {
                 panic!("unexpected replies to the creation of the log: {replies:?}")
             };
-            match result.as_deref().ok().and_then(Outcome::decode) {
+            match results.last().as_deref().ok().and_then(Outcome::decode) {
                 Some(Outcome::Log(view)) => break view.info,
                 Some(Outcome::NotYet(_)) | None => {}
                 Some(other) => panic!("the log was not created: {other:?}"),

@@ -5,15 +5,14 @@ use std::io::{Cursor, Read};
 use tidelog::StateMachine;
 use tidelog::state_machine::{Applied, Entry, Result, Results, Snapshot};
 
-/// Counts the applied records, and returns the count so far as the result of each entry. An entry can hold several
-/// records.
+/// Counts the applied records, and returns the count so far as the result of each.
 pub(crate) struct RecordCounter(pub(crate) u64);
 
 impl StateMachine for RecordCounter {
     fn apply(&mut self, batch: &[Entry<'_>], results: &mut Results) -> Result<()> {
-        for entry in batch {
-            self.0 += entry.offsets.len();
-            results.set(entry, self.0.to_le_bytes());
+        for (offset, _) in batch.iter().flat_map(Entry::records_with_offsets) {
+            self.0 += 1;
+            results.set(offset, self.0.to_le_bytes());
         }
         Ok(())
     }

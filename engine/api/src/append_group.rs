@@ -2,22 +2,22 @@
 //!
 //! Such appends nearly always succeed together, and get consecutive offsets. The group therefore stores one
 //! acknowledgement, and the future of an append holds only the group and its own index in the group. The appends can
-//! still get separate results, for example from a state machine.
+//! still get separate outcomes, for example if some of them are rejected.
 //!
 //! As in [`crate::response`], no waker is woken or dropped while the lock is held.
 
 use crate::Error;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::task::{Context, Poll, Waker};
-use tidelog_protocol::{NoResult, Reply};
+use tidelog_protocol::{Appended, IndexedResults, Reply};
 use tidelog_types::{Offset, Offsets, Position};
 
 /// The state that the futures of a group share with their [`Responder`](crate::response::Responder).
 #[derive(Debug, Default)]
 pub(crate) struct AppendGroup {
-    /// The offset of the first append, and the Raft index and term of the log entry, if one response has acknowledged
-    /// all appends. It is set before the wakers are taken.
-    acknowledgement: OnceLock<(Offset, Position)>,
+    /// The offset of the first append, the position of the log entry and the state machine's results, if one response
+    /// has acknowledged all appends. It is set before the wakers are taken.
+    acknowledgement: OnceLock<(Offset, Position, IndexedResults)>,
     members: Mutex<Members>,
 }
 
@@ -40,8 +40,10 @@ fn item_at<T>(list: &mut Vec<Option<T>>, index: usize) -> &mut Option<T> {
 
 impl AppendGroup {
     /// Acknowledges all appends, and adds the waiting tasks to `wakers`.
-    pub(crate) fn acknowledge(&self, first_offset: Offset, position: Position, wakers: &mut Vec<Waker>) {
-        assert!(self.acknowledgement.set((first_offset, position)).is_ok(), "a group got a second response");
+    pub(crate) fn acknowledge(&self, appended: Appended, wakers: &mut Vec<Waker>) {
+        let acknowledgement =
+            (appended.offsets.start, appended.position, IndexedResults::new(appended.into_results()));
+        assert!(self.acknowledgement.set(acknowledgement).is_ok(), "a group got a second response");
         wakers.extend(std::mem::take(&mut self.lock().wakers).into_iter().flatten());
     }
 
@@ -75,13 +77,10 @@ impl GroupMember {
     #[inline]
     pub(crate) fn poll(&self, cx: &mut Context<'_>) -> Poll<Result<Reply, Error>> {
         loop {
-            if let Some(&(first_offset, position)) = self.group.acknowledgement.get() {
+            if let Some((first_offset, position, results)) = self.group.acknowledgement.get() {
                 let offsets = Offsets::new(first_offset.plus(self.index.into()), 1);
-                return Poll::Ready(Ok(Reply::Appended {
-                    offsets,
-                    position,
-                    result: Err(NoResult::NoStateMachine),
-                }));
+                let results = results.get(self.index as usize);
+                return Poll::Ready(Ok(Reply::Appended { offsets, position: *position, results }));
             }
             let mut members = self.group.lock();
             if let Some(result) = members.results.get_mut(self.index as usize).and_then(Option::take) {
@@ -105,22 +104,28 @@ mod tests {
     use crate::response::Responder;
     use tidelog_protocol::RequestError;
 
-    fn group_of_three() -> (Responder, [Pending<tidelog_protocol::Appended>; 3]) {
+    fn group_of_three() -> (Responder, [Pending<Appended>; 3]) {
         let mut responder = Responder::for_group();
         let members = [(); 3].map(|()| Pending::appended(responder.join_group().unwrap()));
         (responder, members)
     }
 
     #[test]
-    fn members_get_consecutive_offsets_from_another_thread() {
+    fn members_get_their_offsets_and_results_from_another_thread() {
         for first in 0..2000 {
             let (responder, members) = group_of_three();
             let thread = std::thread::spawn(move || {
                 let mut wakers = Vec::new();
-                responder.acknowledge_each(Offsets::new(Offset(first), 3), Position::ZERO, &mut wakers);
+                let results = [b"0", b"1", b"2"].into_iter().map(|result| Ok(&result[..])).collect();
+                let appended = Appended::new(Offsets::new(Offset(first), 3), Position::ZERO, results);
+                responder.acknowledge_each(appended, &mut wakers);
                 wakers.into_iter().for_each(Waker::wake);
             });
-            assert_eq!(members.map(|member| member.wait().unwrap().offsets.start.0 - first), [0, 1, 2]);
+            for (index, member) in (0..).zip(members) {
+                let appended = member.wait().unwrap();
+                assert_eq!(appended.offsets.start.0, first + index);
+                assert_eq!(appended.result().unwrap(), index.to_string());
+            }
             thread.join().unwrap();
         }
     }

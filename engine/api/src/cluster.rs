@@ -349,7 +349,7 @@ impl CoreCall {
         let outcome = self.send_with_retries(request, |reply| {
             // The outer `Option` is `None` if the reply carries no result, and the inner one if the result cannot be
             // decoded.
-            match into_appended(reply)?.result.as_deref().ok().map(Outcome::decode) {
+            match into_appended(reply)?.result().as_deref().ok().map(Outcome::decode) {
                 Some(Some(Outcome::Log(view))) => Ok(Ok(view)),
                 // An earlier attempt may itself have caused the version conflict. As an outer error, the conflict gives
                 // way to that attempt's unknown outcome.

@@ -16,7 +16,7 @@ pub(crate) type ReplyMapper<T> = fn(Reply) -> Result<T, Error>;
 #[inline]
 pub(crate) fn into_appended(reply: Reply) -> Result<Appended, Error> {
     match reply {
-        Reply::Appended { offsets, position, result } => Ok(Appended::new(offsets, position, result)),
+        Reply::Appended { offsets, position, results } => Ok(Appended::new(offsets, position, results)),
         _ => Err(Error::unexpected_reply()),
     }
 }

@@ -21,7 +21,7 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
 use tidelog_protocol::{Appended, Reply, RequestError, Response};
-use tidelog_types::{Monotonic, Offsets, Position};
+use tidelog_types::{Monotonic, Offsets};
 
 type RequestResult = Result<Reply, Error>;
 
@@ -63,6 +63,8 @@ pub struct Responder {
     uses_cached_catalog: bool,
     /// Whether the embedded node may forward the request to another node instead of rejecting it.
     may_forward: bool,
+    /// Whether other responders complete some of the requests that this one was created for.
+    is_split: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -136,7 +138,14 @@ impl Responder {
     /// the group.
     pub fn for_group() -> Responder {
         let sink = Some(ResponseSink::Group(Arc::default()));
-        Responder { sink, first_key: 0, request_count: 0, uses_cached_catalog: false, may_forward: false }
+        Responder {
+            sink,
+            first_key: 0,
+            request_count: 0,
+            uses_cached_catalog: false,
+            may_forward: false,
+            is_split: false,
+        }
     }
 
     /// Adds an append after the others, if this is the responder of a group.
@@ -200,37 +209,33 @@ impl Responder {
         waker
     }
 
-    /// Acknowledges appends whose records are in the log entry at `position`. Merged appends have equally many records,
-    /// so they get consecutive, equal shares of `offsets`. The backend must wake the wakers that are added to `wakers`.
+    /// Acknowledges appends whose records are in one log entry. Merged appends have equally many records, so they get
+    /// consecutive, equal shares of the offsets and the results. The backend must wake the wakers that are added to
+    /// `wakers`.
     #[inline]
-    pub fn acknowledge_each(self, offsets: Offsets, position: Position, wakers: &mut Vec<Waker>) {
-        self.acknowledge_each_at(offsets, position, NO_ARRIVAL_TIME, wakers);
+    pub fn acknowledge_each(self, appended: Appended, wakers: &mut Vec<Waker>) {
+        self.acknowledge_each_at(appended, NO_ARRIVAL_TIME, wakers);
     }
 
     /// Like [`Self::acknowledge_each`], with the arrival time of the response.
     #[inline]
-    pub fn acknowledge_each_at(
-        mut self,
-        offsets: Offsets,
-        position: Position,
-        arrived_at: Monotonic,
-        wakers: &mut Vec<Waker>,
-    ) {
-        if let Some(ResponseSink::Group(group)) = &self.sink {
-            group.acknowledge(offsets.start, position, wakers);
+    pub fn acknowledge_each_at(mut self, appended: Appended, arrived_at: Monotonic, wakers: &mut Vec<Waker>) {
+        if let Some(ResponseSink::Group(group)) = &self.sink
+            && !self.is_split
+        {
+            group.acknowledge(appended, wakers);
             self.sink = None;
             return;
         }
+        let Appended { offsets, position, .. } = appended;
+        let mut results = appended.into_results();
         let records_per_request = (offsets.end.0 - offsets.start.0) / u64::from(self.request_count);
         let mut end = offsets.start;
         let next_reply = || {
             let start = end;
             end = start.plus(records_per_request);
-            Ok(Reply::Appended {
-                offsets: Offsets { start, end },
-                position,
-                result: Err(tidelog_protocol::NoResult::NoStateMachine),
-            })
+            let results = results.take_first(records_per_request);
+            Ok(Reply::Appended { offsets: Offsets { start, end }, position, results })
         };
         self.store(next_reply, arrived_at, |waker| wakers.push(waker));
     }
@@ -263,16 +268,20 @@ impl Responder {
 
     /// Undoes [`Self::merge`]: returns a responder for each request, in order.
     pub fn split(mut self) -> impl Iterator<Item = Responder> {
-        // `rest` remains responsible for the requests that have not been returned yet, so they fail with an unknown
+        // `self` remains responsible for the requests that have not been returned yet, so they fail with an unknown
         // outcome if the iterator is dropped.
-        std::iter::from_fn(move || {
-            let rest = &mut self;
-            rest.request_count = rest.request_count.checked_sub(1)?;
-            let sink = if rest.request_count == 0 { rest.sink.take() } else { rest.sink.clone() };
-            let first = Responder { sink, request_count: 1, ..*rest };
-            rest.first_key = rest.first_key.wrapping_add(1);
-            Some(first)
-        })
+        std::iter::from_fn(move || (self.request_count > 0).then(|| self.take_first(1)))
+    }
+
+    /// Returns a responder for the first `count` requests. `self` then responds only to the others.
+    #[must_use]
+    pub(crate) fn take_first(&mut self, count: u32) -> Responder {
+        self.request_count -= count;
+        self.is_split |= self.request_count > 0;
+        let sink = if self.request_count == 0 { self.sink.take() } else { self.sink.clone() };
+        let first = Responder { sink, request_count: count, ..*self };
+        self.first_key = self.first_key.wrapping_add(count.into());
+        first
     }
 
     /// Returns a new responder for the same requests. Responding through `self` then has no effect.
@@ -378,6 +387,7 @@ pub fn channel() -> (Responder, ResponseReceiver) {
             request_count: 1,
             uses_cached_catalog: false,
             may_forward: false,
+            is_split: false,
         },
         ResponseReceiver { page: Some(page), slot },
     )
@@ -448,6 +458,7 @@ impl ResponseQueue {
             request_count: 1,
             uses_cached_catalog: false,
             may_forward: false,
+            is_split: false,
         }
     }
 
@@ -622,7 +633,12 @@ mod tests {
                 let offset = Offset(next_offset);
                 next_offset += u64::from(group.request_count());
                 let offsets = Offsets::new(offset, group.request_count());
-                group.acknowledge_each(offsets, Position::ZERO, &mut Vec::new());
+                let results =
+                    tidelog_protocol::RecordResults::missing(tidelog_protocol::NoResult::NoStateMachine);
+                group.acknowledge_each(
+                    Appended::new(offsets, tidelog_types::Position::ZERO, results),
+                    &mut Vec::new(),
+                );
             }
             // The receiver of request 0 is dropped after its response has arrived.
             receivers.remove(0);

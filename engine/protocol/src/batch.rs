@@ -1,7 +1,8 @@
 //! A batch: the records of one append.
 
 use bytes::Bytes;
-use tidelog_types::{BatchHead, BatchRecords, frame_record};
+use tidelog_types::limits::PAYLOAD_BYTES_MAX;
+use tidelog_types::{BatchHead, BatchRecords, frame_record, framed_bytes};
 
 /// Records that are appended atomically: either all of them, with consecutive offsets, or none.
 ///
@@ -116,7 +117,15 @@ impl<R: AsRef<[u8]>> FromIterator<R> for Batch {
     fn from_iter<I: IntoIterator<Item = R>>(records: I) -> Batch {
         let mut payload = Vec::new();
         let mut count = 0u32;
+        let records = records.into_iter();
+        let (count_min, _) = records.size_hint();
         for record in records {
+            if count == 0 {
+                // Records often have equal sizes, in which case this avoids copying them again as the buffer grows.
+                payload.reserve(
+                    framed_bytes(record.as_ref().len()).saturating_mul(count_min).min(PAYLOAD_BYTES_MAX),
+                );
+            }
             frame_record(&mut payload, record.as_ref());
             count = count.saturating_add(1);
         }

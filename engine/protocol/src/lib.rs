@@ -34,6 +34,7 @@ mod reason;
 mod reply;
 mod report;
 mod request;
+mod results;
 mod routes;
 mod status;
 
@@ -46,11 +47,12 @@ pub use operation::{Bounds, Cursor, Description, Expiry, Operation, ProducerSess
 pub use profile::{AdmissionPool, AuditPolicy, Cost, Permission, RequestProfile, STATUS_RESPONSE_BYTES};
 pub use read_token::{InvalidReadToken, ReadToken};
 pub use reason::{BusyReason, InvalidReason, TransferReason, UnavailableReason};
-pub use reply::{Appended, CorruptResponse, NoResult, Page, Record, Records, Reply, Response};
+pub use reply::{Appended, CorruptResponse, Page, Record, Records, Reply, Response};
 pub use report::{Alarm, AlarmKind, Metrics, PeerReport, ReplicaCounts, ShardReport, Storage, Traffic};
 pub use request::{
     Conditions, ConsistencyLevel, Export, Read, Request, Start, Until, WaitPolicy, Write, read_bounds,
 };
+pub use results::{IndexedResults, NoResult, RecordResults};
 pub use routes::{Host, PartitionRoute, Routes};
 pub use status::{
     CorruptionStatus, FollowerStatus, NodeStatus, PartitionStatus, QueueStatus, ReplicaRole, ScrubStatus,

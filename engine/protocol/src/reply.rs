@@ -7,7 +7,8 @@
 use crate::carried::visit_entry;
 use crate::kafka::{DECOMPRESSED_BYTES_MAX, KafkaBatch, KafkaBatchError, KafkaRecord};
 use crate::{
-    AdminReply, Bounds, Description, NodeStatus, RequestError, Routes, UnavailableReason, WriterAcquired,
+    AdminReply, Bounds, Description, NoResult, NodeStatus, RecordResults, RequestError, Routes,
+    UnavailableReason, WriterAcquired,
 };
 use bytes::Bytes;
 use core::time::Duration;
@@ -30,8 +31,8 @@ pub enum Reply {
         offsets: Offsets,
         /// The entry that holds the batch.
         position: Position,
-        /// The result that the partition's state machine returned for the batch.
-        result: Result<Bytes, NoResult>,
+        /// The results that the partition's state machine returned for the records.
+        results: RecordResults,
     },
     /// The session, which makes the client's appends idempotent, is open.
     SessionOpened {
@@ -62,50 +63,6 @@ pub enum Reply {
     Status(Box<NodeStatus>),
 }
 
-/// The reason why an acknowledged append has no result. **Its records are in the log**, and every replica applies them once.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum NoResult {
-    /// The partition has no state machine. This is also reported if it had none at the time when a `Writer` packed
-    /// these records into one batch with the records of other calls.
-    #[error("the records are in the log, but have no result: the partition has no state machine")]
-    NoStateMachine = 0,
-    /// The result is larger than 32 KiB.
-    #[error(
-        "the records were applied, but their result exceeds 32 KiB: fetch it in smaller parts with queries"
-    )]
-    TooLarge = 1,
-    /// The leader could not apply the entry because it was deposed or its state machine has stopped. A retry in the
-    /// same session may return the result; a `Writer` has already tried that.
-    #[error(
-        "the records are in the log, but their leader could not apply them: query the state for their effect"
-    )]
-    NotApplied = 2,
-    /// The client's unread responses use up its share of the node's memory. A retry in the same session may return the
-    /// result.
-    #[error(
-        "the records were applied, but the node had no memory for their result: reduce the number of appends in flight"
-    )]
-    NoMemory = 3,
-    /// The request is a retry, and the leader no longer has the result. Each shard caches the newest 16 MiB of results
-    /// in memory. After a restart, the cache only holds the results of entries that the shard has applied again.
-    #[error(
-        "the records were applied earlier, and their result is no longer cached: query the state for their effect"
-    )]
-    Evicted = 4,
-}
-
-impl NoResult {
-    /// All variants, in the order of their wire codes.
-    pub(crate) const ALL: [NoResult; 5] = [
-        NoResult::NoStateMachine,
-        NoResult::TooLarge,
-        NoResult::NotApplied,
-        NoResult::NoMemory,
-        NoResult::Evicted,
-    ];
-}
-
 /// A batch that was appended. It dereferences to the [`Position`] of its entry.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
@@ -114,15 +71,42 @@ pub struct Appended {
     pub offsets: Offsets,
     /// The entry that holds the batch. Small appends may share an entry, so only offsets identify records uniquely.
     pub position: Position,
-    /// The result that the partition's state machine set for the batch (possibly empty), or the reason why there is no
-    /// result.
-    pub result: Result<Bytes, NoResult>,
+    results: RecordResults,
 }
 
 impl Appended {
-    /// Describes a batch stored in the entry at `position`, with the state machine's result.
-    pub fn new(offsets: Offsets, position: Position, result: Result<Bytes, NoResult>) -> Appended {
-        Appended { offsets, position, result }
+    /// Describes a batch stored in the entry at `position`, with the state machine's results.
+    #[inline]
+    pub fn new(offsets: Offsets, position: Position, results: RecordResults) -> Appended {
+        Appended { offsets, position, results }
+    }
+
+    /// Returns the result that the partition's state machine set for the record, which may be empty. For a batch of
+    /// several records, this is the result of the last one.
+    ///
+    /// # Errors
+    /// If the record has no result. It is in the log nevertheless.
+    pub fn result(&self) -> Result<Bytes, NoResult> {
+        self.results.last()
+    }
+
+    /// Returns the [result](Self::result) of each record, in the order of their offsets.
+    pub fn results(&self) -> impl Iterator<Item = Result<Bytes, NoResult>> + use<> {
+        let mut results = self.results.clone();
+        (0..self.offsets.len()).map(move |_| results.take_first(1).last())
+    }
+
+    /// The results in their encoded form.
+    #[doc(hidden)]
+    pub fn record_results(&self) -> &RecordResults {
+        &self.results
+    }
+
+    /// Returns the results in their encoded form.
+    #[doc(hidden)]
+    #[inline]
+    pub fn into_results(self) -> RecordResults {
+        self.results
     }
 
     /// Returns the location just after the batch's last record.

@@ -106,6 +106,13 @@ pub struct BatchRecords<'a> {
     unread_payload: &'a [u8],
 }
 
+impl BatchRecords<'_> {
+    /// The size of the encoded records that the iterator has not returned yet.
+    pub const fn unread_bytes(&self) -> usize {
+        self.unread_payload.len()
+    }
+}
+
 impl<'a> Iterator for BatchRecords<'a> {
     type Item = &'a [u8];
 

@@ -19,8 +19,10 @@ pub const CURSORS_MAX: usize = 64;
 pub const HOLDS_MAX: usize = 16;
 /// Maximum number of resources with application-chosen ids whose fencing tokens a partition tracks.
 pub const NUMBERED_FENCES_MAX: usize = 8 << 10;
-/// Maximum size of a state machine result that is returned to the client that appended the entry.
+/// Maximum size of a state machine's result for one record.
 pub const RESULT_BYTES_MAX: usize = 32 << 10;
+/// Maximum total size of the results from one call of a state machine, and so of those in one response.
+pub const RESULTS_BYTES_MAX: usize = 32 << 20;
 /// Maximum size of a WAL batch, including its header and footer. One fsync makes at most this many bytes durable.
 pub const BATCH_BYTES_MAX: usize = 4 << 20;
 /// Payloads of at least this size are received into dedicated aligned buffers, and written to disk from there without a

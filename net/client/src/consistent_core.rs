@@ -308,8 +308,12 @@ impl ConsistentCore {
         let client = self.client.clone();
         Pending::from_future(async move {
             let reply = client.request(ClientRequest::command(&command)).await?;
-            let Reply::Appended { result, .. } = reply else { return Err(Error::unexpected_reply()) };
-            result.ok().map(|result| Outcome::decode(&result).ok_or_else(Error::unexpected_reply)).transpose()
+            let Reply::Appended { results, .. } = reply else { return Err(Error::unexpected_reply()) };
+            results
+                .last()
+                .ok()
+                .map(|result| Outcome::decode(&result).ok_or_else(Error::unexpected_reply))
+                .transpose()
         })
     }
 }

@@ -189,7 +189,7 @@ impl LeaseRenewer {
     /// later.
     fn on_response(&self, renewal: &PendingRenewal, response: Option<Reply>) {
         let result = match response {
-            Some(Reply::Appended { result, .. }) => result.ok(),
+            Some(Reply::Appended { results, .. }) => results.last().ok(),
             _ => None,
         };
         let mut leases = self.lock();

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::task::Waker;
 use tidelog_api::backend::Responder;
 use tidelog_connection::{Slab, SlabKey};
-use tidelog_protocol::{COALESCED_APPENDS_MAX, Read, Reply, Request};
+use tidelog_protocol::{Appended, COALESCED_APPENDS_MAX, Read, Reply, Request};
 use tidelog_types::{Monotonic, Offsets};
 
 /// The number of tags that each request gets, so that each append of a coalesced request has its own.
@@ -79,11 +79,12 @@ impl ResultSinks {
         let Some(sink) = self.sinks.get_mut(key) else { return };
         sink.pending_count -= finished.count;
         match finished.result {
-            Ok(Reply::Appended { mut offsets, position, .. }) if finished.count > 1 => {
+            Ok(Reply::Appended { mut offsets, position, mut results }) if finished.count > 1 => {
                 for responder in sink.responders.drain(..) {
                     let share = Offsets::new(offsets.start, responder.request_count());
                     offsets.start = share.end;
-                    responder.acknowledge_each_at(share, position, now, &mut self.wakers);
+                    let appended = Appended::new(share, position, results.take_first(share.len()));
+                    responder.acknowledge_each_at(appended, now, &mut self.wakers);
                 }
             }
             _ => {

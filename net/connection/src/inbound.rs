@@ -16,7 +16,7 @@
 use bytes::{Buf, Bytes, BytesMut};
 use std::mem::{replace, take};
 use tidelog_io::{AlignedBuf, BufferPool, RecvBuffer};
-use tidelog_protocol::frame::{FrameHeader, FrameKind, HEADER_BYTES, WireError, padded};
+use tidelog_protocol::frame::{FrameHeader, FrameKind, HEADER_BYTES, META_BYTES_MAX, WireError, padded};
 use tidelog_types::limits::LARGE_PAYLOAD_BYTES;
 
 /// The buffer is halved after this many consecutive receives that left most of it empty.
@@ -76,6 +76,9 @@ pub struct Inbound {
     underfilled_receives: u32,
     /// The number of frames consumed so far.
     frames_consumed: u64,
+    /// Whether this is a client's end of a connection. Responses can be much larger than other frames, so no other end
+    /// buffers one.
+    expects_responses: bool,
 }
 
 const fn is_large(header: &FrameHeader) -> bool {
@@ -105,7 +108,13 @@ impl Inbound {
             size_max,
             underfilled_receives: 0,
             frames_consumed: 0,
+            expects_responses: false,
         }
+    }
+
+    /// Accepts responses of any valid size, as a client must.
+    pub const fn expect_responses(&mut self) {
+        self.expects_responses = true;
     }
 
     /// Sets new bounds for the size of the small-frame buffers.
@@ -172,6 +181,10 @@ impl Inbound {
             return self.finish_large_payload();
         }
         if self.bytes.len() < self.awaited_bytes {
+            let FrameHeader { kind, meta_len, .. } = self.header;
+            if kind == FrameKind::Responses && meta_len > META_BYTES_MAX && !self.expects_responses {
+                return Err(WireError::Unexpected(kind));
+            }
             return Ok(());
         }
         let head_bytes = HEADER_BYTES + self.header.meta_padded();

@@ -73,7 +73,9 @@ impl AutoCreation {
         let grant = async {
             loop {
                 let outcome = core.request(request.clone(), |reply| match reply {
-                    Reply::Appended { result, .. } => Ok(result.as_deref().ok().and_then(Outcome::decode)),
+                    Reply::Appended { results, .. } => {
+                        Ok(results.last().as_deref().ok().and_then(Outcome::decode))
+                    }
                     _ => Err(Error::unexpected_reply()),
                 });
                 match outcome.await {

@@ -171,7 +171,8 @@ async fn execute(client: &Client<'_>, command: &Command, deadline: Monotonic) ->
     let request =
         client.authorize(Request::Write(Write::Command { command: command.encode().into() })).await?;
     let outcome = node.cluster.partition_by_id(PartitionId::CORE).within(timeout).request(request, |reply| {
-        let Reply::Appended { result, .. } = reply else { return Err(Error::unexpected_reply()) };
+        let Reply::Appended { results, .. } = reply else { return Err(Error::unexpected_reply()) };
+        let result = results.last();
         Ok(result.ok().and_then(|result| Outcome::decode(&result)))
     });
     match outcome.await {

@@ -15,12 +15,11 @@ struct Store(BTreeMap<String, String>);
 
 impl StateMachine for Store {
     fn apply(&mut self, batch: &[Entry<'_>], results: &mut Results) -> state_machine::Result<()> {
-        for entry in batch {
+        for (offset, record) in batch.iter().flat_map(Entry::records_with_offsets) {
             // Each record is a line "key=value". A malformed record is skipped, because returning an error would stop
             // the node.
-            for (key, value) in entry.records().filter_map(|line| str::from_utf8(line).ok()?.split_once('='))
-            {
-                results.set(entry, self.0.insert(key.into(), value.into()).unwrap_or_default());
+            if let Some((key, value)) = str::from_utf8(record).ok().and_then(|line| line.split_once('=')) {
+                results.set(offset, self.0.insert(key.into(), value.into()).unwrap_or_default());
             }
         }
         Ok(())
@@ -47,7 +46,7 @@ fn put(log: &Partition, key: &str, value: &str) -> Result<String, Box<dyn std::e
     let appended = log.append(format!("{key}={value}")).wait()?;
     // There is no result if the node lost its leadership before it applied the entry. The entry is still in the log in
     // that case.
-    let previous = appended.result?;
+    let previous = appended.result()?;
     println!("record {}: {key} is {value}", appended.offsets.start);
     Ok(String::from_utf8_lossy(&previous).into_owned())
 }

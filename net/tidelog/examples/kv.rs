@@ -16,14 +16,12 @@ struct Store(BTreeMap<String, String>);
 
 impl StateMachine for Store {
     fn apply(&mut self, batch: &[Entry<'_>], results: &mut Results) -> state_machine::Result<()> {
-        for entry in batch {
-            for record in entry.records() {
-                let line = str::from_utf8(record).ok().filter(|line| !line.contains('\n'));
-                match line.and_then(|line| line.split_once('=')) {
-                    Some((key, value)) => drop(self.0.insert(key.into(), value.into())),
-                    // An invalid command gets a result. Returning an error would stop every node at this entry.
-                    None => results.set(entry, "a command must be one line of the form key=value"),
-                }
+        for (offset, record) in batch.iter().flat_map(Entry::records_with_offsets) {
+            let line = str::from_utf8(record).ok().filter(|line| !line.contains('\n'));
+            match line.and_then(|line| line.split_once('=')) {
+                Some((key, value)) => drop(self.0.insert(key.into(), value.into())),
+                // An invalid command gets a result. Returning an error would stop every node at this entry.
+                None => results.set(offset, "a command must be one line of the form key=value"),
             }
         }
         Ok(())
@@ -88,7 +86,7 @@ pub(crate) fn put(store: &Partition, key: &str, value: &str) -> Result<()> {
     let writer = store.writer().wait()?; // a long-running application keeps its writer
     let appended = writer.send(format!("{key}={value}")).wait()?.wait()?;
     writer.close().wait()?;
-    match appended.result {
+    match appended.result() {
         Ok(rejection) if !rejection.is_empty() => Err(String::from_utf8_lossy(&rejection).into()),
         // After a failover the result may be missing, but the record is in the log in any case.
         _ => Ok(()),

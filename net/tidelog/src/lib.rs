@@ -41,9 +41,9 @@
 //!
 //! impl StateMachine for Count {
 //!     fn apply(&mut self, batch: &[Entry], results: &mut Results) -> Result<()> {
-//!         for entry in batch {
-//!             self.0 += entry.records().count() as u64;
-//!             results.set(entry, self.0.to_string());
+//!         for (offset, _) in batch.iter().flat_map(Entry::records_with_offsets) {
+//!             self.0 += 1;
+//!             results.set(offset, self.0.to_string());
 //!         }
 //!         Ok(())
 //!     }
@@ -64,7 +64,7 @@
 //! let engine = tidelog::open_with(Config::single(dir.path()), machines).wait()?;
 //! let visits = engine.cluster().create_log("visits", LogOptions::until_snapshotted()).wait()?.partition(0);
 //! let appended = visits.writer().wait()?.send("Ada").wait()?.wait()?;
-//! assert_eq!(appended.result?, "1");
+//! assert_eq!(appended.result()?, "1");
 //! assert_eq!(visits.query("", ConsistencyLevel::Linearizable).wait()?, "1");
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```

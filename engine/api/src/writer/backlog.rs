@@ -1,7 +1,8 @@
 //! [`Backlog`]: the queued sends of a writer, packed into the log entries in which they will be sent.
 //!
 //! A *send* is one batch of records that the application has passed to the writer. Consecutive sends are merged into a
-//! *pack*, which becomes one log entry. The payload of such an entry is *framed*: each record has a length prefix.
+//! *pack*, which becomes one log entry, or several if an entry may have fewer records by then. The payload of such an
+//! entry is *framed*: each record has a length prefix.
 
 use std::collections::VecDeque;
 use tidelog_protocol::Batch;
@@ -10,6 +11,26 @@ use tidelog_types::{BatchHead, OffsetAndEpoch, frame_record, framed_bytes};
 
 /// The buffer bytes that a send is charged in addition to its records: about the size of its future.
 const SEND_OVERHEAD_BYTES: usize = 64;
+
+/// The number of records of a send.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct SendSize {
+    pub(super) records: u32,
+    /// Whether the records were sent one by one, and only share an outcome for speed. They may then be divided among
+    /// entries.
+    is_group: bool,
+}
+
+/// How a batch that is added to a pack gets its outcome.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Joining {
+    /// It has an outcome of its own.
+    Alone,
+    /// It is a single record that begins a group, whose records share outcomes.
+    NewGroup,
+    /// It is a single record that extends the group at the end of the pack.
+    LastGroup,
+}
 
 /// A pack: one or more sends that share one log entry.
 #[derive(Debug)]
@@ -22,8 +43,9 @@ pub(super) struct PackedSends {
     record_count: u32,
     /// For a conditional send, the position at which the log must end for the append to succeed.
     pub(super) expected_end: Option<OffsetAndEpoch>,
-    /// The number of records of each send.
-    pub(super) records_per_send: Vec<u32>,
+    /// Whether a part of the pack has been split off, after which no send is added.
+    is_split: bool,
+    pub(super) sends: VecDeque<SendSize>,
     /// The sum of the sends' [`buffer_cost`].
     pub(super) buffer_cost: usize,
 }
@@ -55,10 +77,62 @@ impl PackedSends {
         &self.batch
     }
 
+    /// Replaces the batch of the first send with the batch of all sends.
+    fn freeze(&mut self) {
+        if !self.framed_records.is_empty() {
+            let payload = std::mem::take(&mut self.framed_records).into();
+            self.batch = Batch::from_parts(BatchHead::framed(self.record_count), payload);
+        }
+    }
+
+    /// Whether some of the sends must wait for a later entry, if an entry may have `records_max` records.
+    fn exceeds(&self, records_max: u32) -> bool {
+        self.record_count > records_max && (self.sends.len() > 1 || self.sends[0].is_group)
+    }
+
+    /// Removes and returns the sends with the first `records_max` records, or the first send if that is a larger batch.
+    /// The pack must be frozen, and [exceed](Self::exceeds) that number.
+    fn split_off_front(&mut self, records_max: u32) -> PackedSends {
+        let mut sends = VecDeque::new();
+        let mut record_count = 0;
+        while record_count < records_max {
+            let room = records_max - record_count;
+            let next = &mut self.sends[0];
+            let send = if next.is_group && next.records > room {
+                next.records -= room;
+                SendSize { records: room, is_group: true }
+            } else if next.records <= room || record_count == 0 {
+                self.sends.pop_front().expect("indexed above")
+            } else {
+                break;
+            };
+            record_count += send.records;
+            sends.push_back(send);
+        }
+        let mut rest = self.batch.payload().clone();
+        let mut records = self.batch.records();
+        records.nth(record_count as usize - 1);
+        let front = rest.split_to(rest.len() - records.unread_bytes());
+        let buffer_cost = self.buffer_cost * front.len() / self.batch.payload().len();
+        self.record_count -= record_count;
+        self.buffer_cost -= buffer_cost;
+        self.batch = Batch::from_parts(BatchHead::framed(self.record_count), rest);
+        self.is_split = true;
+        PackedSends {
+            batch: Batch::from_parts(BatchHead::framed(record_count), front),
+            framed_records: Vec::new(),
+            record_count,
+            sends,
+            buffer_cost,
+            ..*self
+        }
+    }
+
     fn can_add(&self, batch: &Batch, bytes_max: usize) -> bool {
         let bytes =
             if self.framed_records.is_empty() { framed_len(&self.batch) } else { self.framed_records.len() };
         self.expected_end.is_none()
+            && !self.is_split
             && self.record_count + batch.head().count <= RECORDS_MAX
             && bytes + framed_len(batch) <= bytes_max
     }
@@ -75,8 +149,9 @@ impl Backlog {
         self.packs.is_empty()
     }
 
-    pub(super) fn len(&self) -> usize {
-        self.packs.len()
+    /// Whether the next entry would be full in bytes, although it may have only `records_max` records.
+    pub(super) fn has_full_entry(&self, records_max: u32) -> bool {
+        self.packs.len() > 1 && self.packs[0].record_count <= records_max && !self.packs[0].is_split
     }
 
     /// Adds a batch that the caller has validated, merging it into the last pack if that stays within
@@ -87,27 +162,27 @@ impl Backlog {
         expected_end: Option<OffsetAndEpoch>,
         entry_bytes_max: usize,
     ) {
-        if expected_end.is_none() && self.add_to_last(&batch, entry_bytes_max, false) {
+        if expected_end.is_none() && self.add_to_last(&batch, entry_bytes_max, Joining::Alone) {
             return;
         }
         let record_count = batch.head().count;
         let buffer_cost = buffer_cost(batch.payload().len());
         let framed_records = Vec::new();
-        let records_per_send = vec![record_count];
+        let sends = VecDeque::from([SendSize { records: record_count, is_group: false }]);
         self.packs.push_back(PackedSends {
             batch,
             framed_records,
             record_count,
             expected_end,
-            records_per_send,
+            is_split: false,
+            sends,
             buffer_cost,
         });
     }
 
     /// Merges an unconditional send into the last pack, if that stays within `entry_bytes_max`. Returns whether it has.
-    /// With `extends_send`, the batch becomes a part of the previous send.
     #[inline]
-    pub(super) fn add_to_last(&mut self, batch: &Batch, entry_bytes_max: usize, extends_send: bool) -> bool {
+    pub(super) fn add_to_last(&mut self, batch: &Batch, entry_bytes_max: usize, joining: Joining) -> bool {
         let Some(last_pack) = self.packs.back_mut().filter(|pack| pack.can_add(batch, entry_bytes_max))
         else {
             return false;
@@ -118,32 +193,23 @@ impl Backlog {
         append_framed(&mut last_pack.framed_records, batch);
         last_pack.record_count += batch.head().count;
         last_pack.buffer_cost += buffer_cost(batch.payload().len());
-        match last_pack.records_per_send.last_mut() {
-            Some(record_count) if extends_send => *record_count += batch.head().count,
-            _ => last_pack.records_per_send.push(batch.head().count),
+        let records = batch.head().count;
+        match last_pack.sends.back_mut() {
+            Some(group) if joining == Joining::LastGroup => group.records += records,
+            _ => last_pack.sends.push_back(SendSize { records, is_group: joining == Joining::NewGroup }),
         }
         true
     }
 
-    /// Merges the sends that were queued as separate entries, while the writer did not know yet whether it may pack
-    /// them.
-    pub(super) fn repack(&mut self, entry_bytes_max: usize) {
-        for pack in std::mem::take(&mut self.packs) {
-            if pack.records_per_send.len() == 1 {
-                self.push(pack.batch, pack.expected_end, entry_bytes_max)
-            } else {
-                self.packs.push_back(pack)
-            }
+    /// Removes the sends of the next entry, which has at most `records_max` records unless it is a single batch. Their
+    /// pack is frozen: its content never changes again, so every retry sends the same entry.
+    pub(super) fn pop_frozen(&mut self, records_max: u32) -> Option<PackedSends> {
+        let first = self.packs.front_mut()?;
+        first.freeze();
+        if first.exceeds(records_max) {
+            Some(first.split_off_front(records_max))
+        } else {
+            self.packs.pop_front()
         }
-    }
-
-    /// Removes the first pack and freezes it: its content never changes again, so every retry sends the same entry.
-    pub(super) fn pop_frozen(&mut self) -> Option<PackedSends> {
-        let mut pack = self.packs.pop_front()?;
-        if !pack.framed_records.is_empty() {
-            let payload = std::mem::take(&mut pack.framed_records).into();
-            pack.batch = Batch::from_parts(BatchHead::framed(pack.record_count), payload);
-        }
-        Some(pack)
     }
 }

@@ -9,11 +9,13 @@
 mod backlog;
 mod options;
 mod protocol;
+mod record_limit;
 mod space;
 #[cfg(test)]
 mod tests;
 
-use self::protocol::WriterProtocol;
+use self::backlog::Joining;
+use self::protocol::{SendOutcome, WriterProtocol};
 pub use options::WriterOptions;
 
 use crate::clock::Timer;
@@ -37,11 +39,10 @@ use tidelog_types::{Fence, Monotonic, Offset, OffsetAndEpoch, SessionKey};
 ///
 /// - **Order.** The log always holds a prefix of the sent batches, each exactly once and complete.
 /// - **Retries.** The writer retries through failovers and lost connections.
-/// - **Packing.** If the application runs no state machine on the partition, queued sends are packed into one log
-///   entry. No send waits for a timer.
-/// - **Results.** With a state machine, each send is a separate entry and gets [its result](Appended::result), even
-///   across a failover. If the result is [missing](crate::NoResult) nevertheless, the record is still in the log, so
-///   query the state instead of sending it again.
+/// - **Packing.** Queued sends are packed into one log entry. No send waits for a timer.
+/// - **Results.** With a state machine, each record gets [its result](Appended::result), even across a failover. If the
+///   result is [missing](crate::NoResult) nevertheless, the record is still in the log, so query the state instead of
+///   sending it again.
 /// - **Failure.** A permanent rejection, or its [timeout](WriterOptions::timeout), terminates the writer. Only then can
 ///   the outcome of a send be [unknown](Error::Unknown). No send succeeds after an earlier send has failed. A fenced
 ///   writer never reacquires the partition automatically.
@@ -340,7 +341,7 @@ struct DriverState {
 #[derive(Debug)]
 enum WriterWaiter {
     Send(Responder),
-    /// Consecutive sends of one record each, which are in the same entry and which `protocol` treats as one send.
+    /// Consecutive sends of one record each, which are in the same pack and which `protocol` treats as one send.
     Group(Responder),
     Flush(Responder),
 }
@@ -450,7 +451,7 @@ impl DriverState {
     fn try_pack(&mut self, batch: &Batch) -> Option<Pending<Appended>> {
         // If the backlog is not empty, the newest send is in its last entry.
         let has_group = matches!(self.waiters.back(), Some(WriterWaiter::Group(_)));
-        if !self.protocol.try_pack(batch, has_group) {
+        if !self.protocol.try_pack(batch, if has_group { Joining::LastGroup } else { Joining::NewGroup }) {
             return None;
         }
         if !has_group {
@@ -504,19 +505,24 @@ impl DriverState {
             wakers.extend(responder.finish(outcome));
         }
         let mut first_failure = None;
-        while let Some(outcome) = self.protocol.next_outcome() {
+        while let Some(SendOutcome { records, outcome }) = self.protocol.next_outcome() {
             first_failure = first_failure.or_else(|| outcome.as_ref().err().cloned());
-            match (self.waiters.pop_front(), outcome) {
-                (Some(WriterWaiter::Send(send)), outcome) => {
-                    wakers.extend(send.finish(outcome.map(into_reply)))
-                }
-                (Some(WriterWaiter::Group(group)), Ok(appended)) => {
-                    group.acknowledge_each(appended.offsets, appended.position, &mut wakers)
-                }
-                (Some(WriterWaiter::Group(group)), Err(error)) => {
-                    wakers.extend(group.split().filter_map(|send| send.finish(Err(error.clone()))))
+            let responder = match self.waiters.pop_front() {
+                Some(WriterWaiter::Send(send)) => send,
+                Some(WriterWaiter::Group(mut group)) => {
+                    let responder = group.take_first(records);
+                    if group.request_count() > 0 {
+                        self.waiters.push_front(WriterWaiter::Group(group));
+                    }
+                    responder
                 }
                 _ => panic!("an outcome arrived, but the oldest waiter is not a send"),
+            };
+            match outcome {
+                Ok(appended) => responder.acknowledge_each(appended, &mut wakers),
+                Err(error) => {
+                    wakers.extend(responder.split().filter_map(|send| send.finish(Err(error.clone()))))
+                }
             }
             while let Some(WriterWaiter::Flush(flush_responder)) =
                 self.waiters.pop_front_if(|next| matches!(next, WriterWaiter::Flush(_)))
@@ -529,10 +535,6 @@ impl DriverState {
         }
         wakers
     }
-}
-
-fn into_reply(Appended { offsets, position, result, .. }: Appended) -> Reply {
-    Reply::Appended { offsets, position, result }
 }
 
 /// A placeholder reply for a wait that returns no value.

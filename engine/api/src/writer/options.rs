@@ -1,7 +1,4 @@
 //! The options of a writer.
-//!
-//! Queued sends are *packed* into one log entry, unless the application runs a state machine on the partition: that
-//! returns one result per entry, so each send needs its own entry.
 
 use core::time::Duration;
 use tidelog_types::limits::PAYLOAD_BYTES_MAX;
@@ -34,9 +31,6 @@ pub struct WriterOptions {
     pub(super) mode: WriterMode,
     pub(super) timeout: Duration,
     pub(super) entries_in_flight: usize,
-    /// The limit that replaces `entries_in_flight` on a partition with a state machine, where each send is its own
-    /// entry.
-    pub(super) sends_in_flight: usize,
     /// The limit that replaces `entries_in_flight` for full entries on a long network path.
     pub(super) long_path_entries: usize,
     pub(super) buffer_bytes: usize,
@@ -50,7 +44,6 @@ impl WriterOptions {
             mode: WriterMode::Shared,
             timeout: Duration::from_secs(30),
             entries_in_flight: 8,
-            sends_in_flight: 256,
             long_path_entries: 64,
             buffer_bytes: 16 << 20,
             entry_bytes: 256 << 10,
@@ -74,19 +67,14 @@ impl WriterOptions {
     }
 
     /// Sets the maximum number of entries in flight, from 1 to 1,024. Records are queued and packed only while this
-    /// limit is reached. The default is 8, or 256 with a state machine, and up to 64 if the leader is so far away that
-    /// 8 full entries do not fill the network path.
+    /// limit is reached. The default is 8, and up to 64 if the leader is so far away that 8 full entries do not fill
+    /// the network path.
     ///
     /// The writer keeps fewer entries in flight if the path would need more than about a second for them, or if the
     /// state machine returns large results, so that about 128 KiB of results are outstanding.
     pub fn entries_in_flight(self, entries: usize) -> WriterOptions {
         let entries = entries.clamp(1, ENTRIES_IN_FLIGHT_MAX);
-        WriterOptions {
-            entries_in_flight: entries,
-            sends_in_flight: entries,
-            long_path_entries: entries,
-            ..self
-        }
+        WriterOptions { entries_in_flight: entries, long_path_entries: entries, ..self }
     }
 
     /// Sets the number of unacknowledged record bytes at which a send waits. The default is 16 MiB.
@@ -95,7 +83,7 @@ impl WriterOptions {
     }
 
     /// Sets the size up to which sends are packed into one entry, at most 2 MiB. The default is 256 KiB; 0 disables
-    /// packing.
+    /// packing. Entries are smaller if a state machine is slow or returns large results.
     pub fn entry_bytes(self, bytes: usize) -> WriterOptions {
         WriterOptions { entry_bytes: bytes.min(PAYLOAD_BYTES_MAX), ..self }
     }

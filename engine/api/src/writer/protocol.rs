@@ -10,14 +10,13 @@
 //! After a failure, the writer waits for the responses to all requests in flight, backs off, and resends the
 //! unacknowledged entries in order. It acts on a permanent rejection only when all earlier entries are acknowledged.
 //!
-//! If the application runs a state machine on the partition, applying an entry produces one result, which is returned
-//! with the acknowledgement. Each send then needs its own entry, so sends are packed only after a response has shown
-//! that the partition has no state machine. If it has one, a writer with a backlog switches to a session with a wider
-//! window instead. A writer also widens its window if the round trip to the leader is so long that a window of full
-//! entries does not use the available bandwidth.
+//! A state machine returns one result for each record with the acknowledgement, and [`RecordLimit`] adapts the entries
+//! to it. A writer switches to a session with a wider window if the round trip to the leader is so long that a window
+//! of full entries does not use the available bandwidth.
 
-use super::backlog::{Backlog, PackedSends, buffer_cost};
+use super::backlog::{Backlog, Joining, PackedSends, buffer_cost};
 use super::options::{WriterMode, WriterOptions};
+use super::record_limit::RecordLimit;
 use crate::Error;
 use crate::window::{Departure, Window};
 use std::collections::VecDeque;
@@ -41,9 +40,13 @@ const OPEN_TAG: u64 = 0;
 const CLOSE_TAG: u64 = u64::MAX;
 /// The maximum number of times that an acknowledged entry is resent only to fetch its result.
 const RESULT_RETRIES_MAX: u32 = 16;
-/// The maximum number of result bytes expected in flight, because a node has limited memory for results that it has not
-/// sent yet.
-const RESULT_BYTES_IN_FLIGHT: usize = 128 << 10;
+
+/// The outcome of a send. A group of sends that was divided among entries has one for each entry.
+#[derive(Debug)]
+pub(super) struct SendOutcome {
+    pub(super) records: u32,
+    pub(super) outcome: Result<Appended, Error>,
+}
 
 /// The protocol state of a writer. The caller sends each request that `next_request` returns, and passes exactly one
 /// response for it to `on_response`.
@@ -75,16 +78,13 @@ pub(super) struct WriterProtocol {
     /// The sequence number of the first entry in `unacked`.
     first_sequence: u64,
     backlog: Backlog,
-    /// Whether the partition has a state machine, according to its last acknowledgement.
-    has_state_machine: Option<bool>,
-    /// The length of the largest recent result, and at least 1. It decays by 1/64 with each smaller result.
-    recent_result_bytes_max: usize,
+    record_limit: RecordLimit,
     /// The total `buffer_cost` of all sends that have no outcome yet.
     buffered_bytes: usize,
     requests_in_flight: usize,
     retry: RetryTimer,
     /// The outcomes that `next_outcome` has not returned yet, in the order of their sends.
-    outcomes: VecDeque<Result<Appended, Error>>,
+    outcomes: VecDeque<SendOutcome>,
     /// The error that has terminated the writer.
     failure: Option<Error>,
     /// Whether the writer was closed, so that no more sends will follow.
@@ -148,6 +148,11 @@ impl RetryTimer {
     }
 }
 
+/// Whether an acknowledgement has no results, for a reason that may pass.
+fn may_get_results(ack: &Appended) -> bool {
+    matches!(ack.record_results().encoded(), Err(NoResult::NotApplied | NoResult::NoMemory))
+}
+
 impl InFlightEntry {
     /// Turns an acknowledgement without a result into a retryable error if the result may still become available.
     /// Resending is safe, because the leader recognises the duplicate and responds without appending it again. If the
@@ -155,9 +160,7 @@ impl InFlightEntry {
     fn retry_for_result(&mut self, response: Result<Appended, Error>) -> Result<Appended, Error> {
         let (first_ack, retries) = self.ack_without_result.take().unzip();
         let (ack, may_get_result) = match (response, first_ack) {
-            (Ok(ack @ Appended { result: Err(NoResult::NotApplied | NoResult::NoMemory), .. }), _) => {
-                (ack, true)
-            }
+            (Ok(ack), _) if may_get_results(&ack) => (ack, true),
             (Err(error), Some(first_ack)) => (first_ack, error.is_retryable()),
             (response, _) => return response,
         };
@@ -212,8 +215,7 @@ impl WriterProtocol {
             unacked_bytes: 0,
             first_sequence: 1,
             backlog: Backlog::default(),
-            has_state_machine: None,
-            recent_result_bytes_max: 1,
+            record_limit: RecordLimit::new(),
             buffered_bytes: 0,
             requests_in_flight: 0,
             retry: RetryTimer::new(now),
@@ -255,22 +257,16 @@ impl WriterProtocol {
     }
 
     /// Accepts a single record if it can join the entry at the end of the backlog. Unlike [`Self::send`], this changes
-    /// neither [`Self::next_request`] nor [`Self::deadline`]. The caller has checked [`Self::has_space`]. With
-    /// `extends_send`, the record gets one outcome together with the previous send, which must have been packed too.
+    /// neither [`Self::next_request`] nor [`Self::deadline`]. The caller has checked [`Self::has_space`].
     #[inline]
-    pub(super) fn try_pack(&mut self, batch: &Batch, extends_send: bool) -> bool {
+    pub(super) fn try_pack(&mut self, batch: &Batch, joining: Joining) -> bool {
         // A terminated writer has no backlog.
         let is_packed = batch.head() == BatchHead::ONE
-            && self.backlog.add_to_last(batch, self.entry_bytes_max(), extends_send);
+            && self.backlog.add_to_last(batch, self.options.entry_bytes, joining);
         if is_packed {
             self.buffered_bytes += buffer_cost(batch.payload().len());
         }
         is_packed
-    }
-
-    /// The size up to which sends are packed. It is 0 unless the partition is known to have no state machine.
-    fn entry_bytes_max(&self) -> usize {
-        if self.has_state_machine == Some(false) { self.options.entry_bytes } else { 0 }
     }
 
     /// Accepts a send. [`Self::next_outcome`] returns its outcome. With `expected_end`, the append succeeds only if the
@@ -302,7 +298,7 @@ impl WriterProtocol {
             self.retry.last_progress = now;
         }
         self.buffered_bytes += buffer_cost(bytes);
-        self.backlog.push(batch, expected_end, self.entry_bytes_max());
+        self.backlog.push(batch, expected_end, self.options.entry_bytes);
         Ok(())
     }
 
@@ -317,7 +313,7 @@ impl WriterProtocol {
     }
 
     /// Returns the outcome of the oldest send, once it is known.
-    pub(super) fn next_outcome(&mut self) -> Option<Result<Appended, Error>> {
+    pub(super) fn next_outcome(&mut self) -> Option<SendOutcome> {
         self.outcomes.pop_front()
     }
 
@@ -374,10 +370,15 @@ impl WriterProtocol {
             panic!("got a response for an entry that is not in flight")
         };
         let response = response.and_then(|reply| match reply {
-            Reply::Appended { offsets, position, result }
+            Reply::Appended { offsets, position, results }
                 if offsets.len() == entry.pack.batch().len() as u64 =>
             {
-                Ok(Appended::new(offsets, position, result))
+                self.record_limit.record_acknowledgement(
+                    entry.pack.batch().head().count,
+                    &results,
+                    now.since(departure.at),
+                );
+                Ok(Appended::new(offsets, position, results))
             }
             _ => Err(Error::unexpected_reply()),
         });
@@ -416,7 +417,7 @@ impl WriterProtocol {
 
     /// Whether the backlog has an entry to which no further send can be added.
     fn has_full_entry(&self) -> bool {
-        self.has_state_machine == Some(false) && self.backlog.len() > 1
+        self.backlog.has_full_entry(self.record_limit.per_entry())
     }
 
     /// Whether the window, the network path and the limit on result bytes allow another entry to leave the backlog.
@@ -428,19 +429,13 @@ impl WriterProtocol {
                 && self.unacked_bytes < self.window.target();
         fits_window
             && self.unacked_bytes < self.window.limit()
-            && entries * self.recent_result_bytes_max < RESULT_BYTES_IN_FLIGHT
+            && self.record_limit.allows_entry(self.unacked.iter().map(|entry| entry.pack.batch().len()).sum())
             && !self.needs_wider_window()
     }
 
-    /// Whether a wider window is permitted and useful, either because sends cannot be packed and more of them are
-    /// queued than the window allows, or because the network path is long.
+    /// Whether a wider window is permitted, and useful because the network path is long.
     fn needs_wider_window(&self) -> bool {
-        match self.has_state_machine {
-            Some(true) => {
-                self.options.entries_in_flight < self.options.sends_in_flight.min(self.backlog.len())
-            }
-            _ => self.has_long_path && self.session_entries < self.options.long_path_entries,
-        }
+        self.has_long_path && self.session_entries < self.options.long_path_entries
     }
 
     /// Switches to a session with a wider window; the current session must have no unacknowledged entries. A shared
@@ -449,10 +444,7 @@ impl WriterProtocol {
     fn widen_window(&mut self, session: SessionId) -> (u64, Request) {
         let partition = self.partition;
         let operation = Operation::CloseSession { key: self.session_key, session };
-        if self.has_state_machine == Some(true) {
-            self.options.entries_in_flight = self.options.sends_in_flight;
-        }
-        self.session_entries = self.options.entries_in_flight.max(self.options.long_path_entries);
+        self.session_entries = self.options.long_path_entries;
         self.abandon_session();
         match self.options.mode {
             WriterMode::Shared => (CLOSE_TAG, Request::operate(partition, operation)),
@@ -531,8 +523,8 @@ impl WriterProtocol {
             |entry: &InFlightEntry| matches!(entry.state, EntryState::Unsent | EntryState::Rejected(_));
         let index = match self.unacked.iter().position(is_unsent_or_rejected) {
             Some(index) => index,
-            None if self.can_start_entry() => {
-                let pack = self.backlog.pop_frozen()?;
+            None if !self.backlog.is_empty() && self.can_start_entry() => {
+                let pack = self.backlog.pop_frozen(self.record_limit.per_entry())?;
                 self.unacked_bytes += pack.buffer_cost;
                 self.unacked.push_back(InFlightEntry {
                     pack,
@@ -587,31 +579,23 @@ impl WriterProtocol {
         self.unacked_bytes -= pack.buffer_cost;
         (self.end, self.recovery_epoch, self.first_sequence) =
             (Some(appended.end()), appended.end().recovery_epoch, self.first_sequence + 1);
-        if let Ok(result) = &appended.result {
-            self.recent_result_bytes_max =
-                result.len().max(self.recent_result_bytes_max - self.recent_result_bytes_max / 64);
-        }
-        let has_state_machine = appended.result != Err(NoResult::NoStateMachine);
-        if self.has_state_machine.replace(has_state_machine).is_none() && !has_state_machine {
-            self.backlog.repack(self.options.entry_bytes);
-        }
         self.report_outcome(&pack, Ok(appended));
         true
     }
 
-    /// Reports an outcome for each send of a pack. On success, each send gets its own part of the entry's offsets.
-    fn report_outcome(&mut self, pack: &PackedSends, mut outcome: Result<Appended, Error>) {
+    /// Reports an outcome for each send of a pack. On success, each send gets its own part of the entry's offsets and
+    /// results.
+    fn report_outcome(&mut self, pack: &PackedSends, outcome: Result<Appended, Error>) {
         self.buffered_bytes -= pack.buffer_cost;
-        self.outcomes.extend(pack.records_per_send.iter().map(|record_count| {
-            let remaining = outcome.as_mut().map_err(|error| error.clone())?;
-            let offsets = Offsets::new(remaining.offsets.start, *record_count);
-            remaining.offsets.start = offsets.end;
-            let result = if pack.records_per_send.len() == 1 {
-                remaining.result.clone()
-            } else {
-                Err(NoResult::NoStateMachine)
-            };
-            Ok(Appended::new(offsets, remaining.position, result))
+        let mut remaining = outcome.map(|entry| (entry.offsets.start, entry.position, entry.into_results()));
+        self.outcomes.extend(pack.sends.iter().map(|send| {
+            let outcome =
+                remaining.as_mut().map_err(|error| error.clone()).map(|(start, position, results)| {
+                    let offsets = Offsets::new(*start, send.records);
+                    *start = offsets.end;
+                    Appended::new(offsets, *position, results.take_first(offsets.len()))
+                });
+            SendOutcome { records: send.records, outcome }
         }));
     }
 
@@ -664,7 +648,7 @@ impl WriterProtocol {
                 Err(if may_be_appended { unknown.clone() } else { not_done.clone() }),
             );
         }
-        while let Some(pack) = self.backlog.pop_frozen() {
+        while let Some(pack) = self.backlog.pop_frozen(u32::MAX) {
             self.report_outcome(&pack, Err(not_done.clone()));
         }
         self.failure = Some(failure);

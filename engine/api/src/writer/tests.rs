@@ -3,13 +3,14 @@
 //! The writer appends within a session, so sequence numbers let the partition detect retries and gaps. An exclusive
 //! writer also *acquires* the partition, which raises the fencing token.
 
-use super::{WriterOptions, WriterProtocol};
+use super::{Joining, SendOutcome, WriterOptions, WriterProtocol};
 use crate::Error;
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tidelog_protocol::{
-    Batch, Operation, Outcome, Reply, Request, RequestError, Response, Write, WriterAcquired,
+    Appended, Batch, NoResult, Operation, Outcome, RecordResults, Reply, Request, RequestError, Response,
+    Write, WriterAcquired,
 };
 use tidelog_types::{
     Fence, Generation, Index, Monotonic, Offset, Offsets, PartitionId, Position, Sequence, SessionId,
@@ -31,8 +32,8 @@ struct PartitionModel {
     /// Whether the partition is closed to further appends.
     sealed: bool,
     over_quota: bool,
-    /// The result of every entry, if there is a state machine.
-    result: Option<Bytes>,
+    /// If there is a state machine, the size to which it pads each record to form its result.
+    result_bytes: Option<usize>,
 }
 
 impl PartitionModel {
@@ -42,6 +43,14 @@ impl PartitionModel {
 
     fn position(&self) -> Position {
         Position::new(Index(1), Generation(1 + self.recovery_epoch * Generation::PER_RECOVERY_EPOCH))
+    }
+
+    fn results(&self, batch: &Batch) -> RecordResults {
+        let Some(result_bytes) = self.result_bytes else {
+            return RecordResults::missing(NoResult::NoStateMachine);
+        };
+        let padded = |record: &[u8]| [record, &vec![0; result_bytes.saturating_sub(record.len())]].concat();
+        Vec::from_iter(batch.records().map(padded)).iter().map(|result| Ok(&result[..])).collect()
     }
 
     /// Opens a session, or finds the one that `key` has already opened. Returns it with its fencing token.
@@ -87,14 +96,11 @@ impl PartitionModel {
             }
             other => panic!("unexpected request: {other:?}"),
         };
+        let results = self.results(batch);
         let history = self.sessions.get_mut(&session_ref.session).ok_or(RequestError::SessionExpired)?;
         if let Some(&(first_crc, offsets)) = history.get(session_ref.sequence.0 as usize - 1) {
             assert_eq!(crc, first_crc, "a retry must carry the same entry");
-            return Ok(Reply::Appended {
-                offsets,
-                position,
-                result: self.result.clone().ok_or(tidelog_protocol::NoResult::NoStateMachine),
-            });
+            return Ok(Reply::Appended { offsets, position, results });
         }
         let expected = Sequence(history.len() as u64 + 1);
         match conditions.expected {
@@ -109,11 +115,7 @@ impl PartitionModel {
                 let offsets = Offsets::new(end, batch.head().count);
                 history.push((crc, offsets));
                 self.records.extend(batch.records().map(Bytes::copy_from_slice));
-                Ok(Reply::Appended {
-                    offsets,
-                    position,
-                    result: self.result.clone().ok_or(tidelog_protocol::NoResult::NoStateMachine),
-                })
+                Ok(Reply::Appended { offsets, position, results })
             }
         }
     }
@@ -131,6 +133,8 @@ struct World {
     responses: Vec<(u64, Result<Reply, Error>)>,
     sent_batches: Vec<Batch>,
     outcomes: Vec<Result<Offsets, Error>>,
+    /// Whether the last send has joined a group.
+    has_group: bool,
     append_request_count: usize,
 }
 
@@ -150,6 +154,7 @@ impl World {
             responses,
             sent_batches,
             outcomes,
+            has_group: false,
             append_request_count: 0,
         }
     }
@@ -175,7 +180,14 @@ impl World {
     fn send(&mut self, record_count: usize, expected_end: Option<u64>) -> Result<(), Error> {
         let batch =
             Batch::from_iter((0..record_count).map(|record| format!("{}.{record}", self.sent_batches.len())));
-        self.writer.send(batch.clone(), expected_end.map(|end| Offset(end).into()), self.now)?;
+        let joining = if self.has_group { Joining::LastGroup } else { Joining::NewGroup };
+        let may_join = expected_end.is_none() && self.writer.has_space(0, batch.payload().len());
+        if may_join && self.writer.try_pack(&batch, joining) {
+            self.has_group = true;
+        } else {
+            self.writer.send(batch.clone(), expected_end.map(|end| Offset(end).into()), self.now)?;
+            self.has_group = false;
+        }
         self.sent_batches.push(batch);
         self.poll_writer();
         Ok(())
@@ -187,10 +199,21 @@ impl World {
             self.append_request_count += usize::from(matches!(request, Request::Write(Write::Append { .. })));
             self.requests.push((Some(tag), request));
         }
-        self.outcomes.extend(
-            std::iter::from_fn(|| self.writer.next_outcome())
-                .map(|outcome| outcome.map(|appended| appended.offsets)),
-        );
+        while let Some(SendOutcome { records, mut outcome }) = self.writer.next_outcome() {
+            let first_send = self.outcomes.len();
+            let send_count = records as usize / self.sent_batches[first_send].len();
+            for batch in &self.sent_batches[first_send..][..send_count] {
+                let Ok(rest) = &mut outcome else {
+                    self.outcomes.push(Err(outcome.clone().unwrap_err()));
+                    continue;
+                };
+                let offsets = Offsets::new(rest.offsets.start, batch.head().count);
+                let mut results = rest.record_results().clone();
+                assert_eq!(results.take_first(offsets.len()), self.model.results(batch));
+                *rest = Appended::new(Offsets { start: offsets.end, ..rest.offsets }, rest.position, results);
+                self.outcomes.push(Ok(offsets));
+            }
+        }
     }
 
     fn deliver_request(&mut self, index: usize) {
@@ -301,6 +324,10 @@ impl World {
     }
 }
 
+/// The state machines of the random tests: none, one with small results, and one whose results limit an entry to three
+/// records.
+const RESULT_BYTES: [Option<usize>; 3] = [None, Some(0), Some(10 << 10)];
+
 /// Options with limits so small that the tests reach them. Even seeds get an exclusive writer, odd seeds a shared one.
 fn small_options(seed: u64) -> WriterOptions {
     let options = if seed.is_multiple_of(2) { WriterOptions::exclusive() } else { WriterOptions::shared() };
@@ -311,6 +338,7 @@ fn small_options(seed: u64) -> WriterOptions {
 fn sends_are_appended_exactly_once_despite_loss_and_reordering() {
     for seed in 0..300 {
         let mut world = World::new(seed, small_options(seed));
+        world.model.result_bytes = RESULT_BYTES[seed as usize % RESULT_BYTES.len()];
         (0..400).for_each(|_| world.step());
         world.writer.close();
         world.drain();
@@ -327,6 +355,7 @@ fn terminated_writer_leaves_prefix_and_reports_correct_outcomes() {
     let mut observed_kinds = Vec::new();
     for seed in 0..1000 {
         let mut world = World::new(seed, small_options(seed));
+        world.model.result_bytes = RESULT_BYTES[seed as usize % RESULT_BYTES.len()];
         for _ in 0..400 {
             world.step();
             // Rare events that can terminate the writer: another writer fences it, the partition is sealed or exceeds
@@ -445,7 +474,7 @@ fn window_adapts_to_result_size() {
     // With small results, all 40 sends go out at once. Of 32 KiB results, only 4 fit the limit of 128 KiB in flight.
     for (result_bytes, expected_in_flight) in [(8, 40), (32 << 10, 4)] {
         let mut world = World::open(WriterOptions::shared().entries_in_flight(64));
-        world.model.result = Some(vec![0; result_bytes].into());
+        world.model.result_bytes = Some(result_bytes);
         // The first send shows the writer how large the results are.
         world.send(1, None).unwrap();
         world.drain();
@@ -454,6 +483,16 @@ fn window_adapts_to_result_size() {
         world.drain();
         assert_eq!(world.outcome_kinds(), [Outcome::Done; 41]);
     }
+}
+
+#[test]
+fn commands_are_packed_once_the_state_machine_has_kept_up() {
+    let mut world = World::open(WriterOptions::shared().entries_in_flight(1));
+    world.model.result_bytes = Some(8);
+    (0..1023).for_each(|_| world.send(1, None).unwrap());
+    world.drain();
+    world.check(0);
+    assert_eq!(world.append_request_count, 10, "each entry has twice the records of the one before");
 }
 
 /// Sends 4 KiB records as fast as the writer accepts them, over a link with this round trip and bandwidth. Returns the
@@ -469,6 +508,7 @@ fn saturate(world: &mut World, round_trip_ms: u64, bytes_per_second: u64) -> (u1
     let mut in_transit = std::collections::VecDeque::new();
     while world.outcomes.len() < RECORDS {
         while sent_records < RECORDS && world.writer.send(record.clone().into(), None, world.now).is_ok() {
+            world.sent_batches.push(record.clone().into());
             sent_records += 1;
         }
         world.poll_writer();

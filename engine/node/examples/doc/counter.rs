@@ -9,9 +9,9 @@ impl tidelog::StateMachine for Counter {
         batch: &[tidelog::state_machine::Entry<'_>],
         results: &mut tidelog::state_machine::Results,
     ) -> tidelog::state_machine::Result<()> {
-        for entry in batch {
-            self.0 += entry.offsets.end.0 - entry.offsets.start.0;
-            results.set(entry, self.0.to_string());
+        for (offset, _) in batch.iter().flat_map(tidelog::state_machine::Entry::records_with_offsets) {
+            self.0 += 1;
+            results.set(offset, self.0.to_string());
         }
         Ok(())
     }

@@ -1,7 +1,7 @@
 //! The state machine interface: the part of an application that is built by applying a partition's log.
 //!
-//! A state machine receives the committed entries in order and in batches. It produces a result for each entry, which
-//! is returned to the application that appended the entry. It must be a deterministic function of the entries: no
+//! A state machine receives the committed entries in order and in batches. It produces a result for each record, which
+//! is returned to the application that appended the record. It must be a deterministic function of the entries: no
 //! clocks, no randomness, no unstable iteration order.
 //!
 //! | | In-memory state | On-disk state |
@@ -66,11 +66,15 @@ use std::ops::Range;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
-use tidelog_types::limits::RESULT_BYTES_MAX;
+use tidelog_protocol::{NoResult, RecordResults};
+use tidelog_types::limits::{RESULT_BYTES_MAX, RESULTS_BYTES_MAX};
 use tidelog_types::{
     BatchHead, Generation, Index, Offset, Offsets, PartitionId, Position, RecordHeader, ReplicatedMs,
     SessionRef, u32_at, u64_at,
 };
+
+/// The memory for results that is retained from one batch to the next.
+const RETAINED_RESULT_BYTES: usize = 256 << 10;
 
 /// The result of a call to a state machine.
 pub type Result<T> = std::result::Result<T, MachineError>;
@@ -95,9 +99,9 @@ pub type Snapshot = Box<dyn Read + Send>;
 ///
 /// impl StateMachine for Size {
 ///     fn apply(&mut self, batch: &[Entry], results: &mut Results) -> Result<()> {
-///         for entry in batch {
-///             self.0 += entry.records().map(|record| record.len() as u64).sum::<u64>();
-///             results.set(entry, self.0.to_le_bytes());
+///         for (offset, record) in batch.iter().flat_map(Entry::records_with_offsets) {
+///             self.0 += record.len() as u64;
+///             results.set(offset, self.0.to_le_bytes());
 ///         }
 ///         Ok(())
 ///     }
@@ -115,7 +119,7 @@ pub type Snapshot = Box<dyn Read + Send>;
 /// # let dir = tempfile::tempdir()?;
 /// let engine = tidelog::open_with(Config::single(dir.path()), tidelog::machines(|_| Some(Size::default()))).wait()?;
 /// let appended = engine.partition_by_id(PartitionId(0)).append("two apples").wait()?;
-/// assert_eq!(appended.result?[..], 10u64.to_le_bytes());
+/// assert_eq!(appended.result()?[..], 10u64.to_le_bytes());
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 pub trait StateMachine: Any + Send {
@@ -139,8 +143,8 @@ pub trait StateMachine: Any + Send {
     ///
     /// # Errors
     /// Only for a failure that is local to this node, in which case no entry of the batch counts as applied. For an
-    /// invalid command, return an error as the entry's result and do not fail `apply`, because every replica would fail
-    /// on the same entry.
+    /// invalid command, return an error as the record's result and do not fail `apply`, because every replica would
+    /// fail on the same entry.
     fn apply(&mut self, batch: &[Entry<'_>], results: &mut Results) -> Result<()>;
 
     /// Makes everything that was applied or installed durable, after which the node may remove those entries. An
@@ -196,7 +200,8 @@ pub trait StateMachine: Any + Send {
 
     /// Whether the state machine is called on the shard's thread, except for [`Self::install`]. This saves two thread
     /// switches per append. Each call must then be short, because it blocks all partitions of the shard, and each batch
-    /// has a single entry. The node calls this method only once.
+    /// has a single entry. A writer packs about as many records into an entry as take 10 to 20 ms. The node calls this
+    /// method only once.
     fn runs_on_shard(&self) -> bool {
         false
     }
@@ -272,10 +277,10 @@ impl Applied {
     }
 }
 
-/// A committed entry: the records of one append.
+/// A committed entry: the records of one or more appends.
 ///
-/// An entry that was written before its leader knew that the partition has a state machine may combine several
-/// single-record appends. A state machine must therefore apply every record of an entry.
+/// A writer packs small appends into one entry, so a state machine must apply every record of an entry, and
+/// must not depend on which records share one. The records of a [`Batch`](crate::Batch) are always in the same entry.
 #[derive(Clone, Copy, Debug)]
 pub struct Entry<'a> {
     /// The index of the entry. Entries without records leave gaps.
@@ -329,6 +334,11 @@ impl<'a> Entry<'a> {
         self.head.records(self.payload)
     }
 
+    /// The records, each with the offset under which its result is [set](Results::set).
+    pub fn records_with_offsets(&self) -> impl Iterator<Item = (Offset, &'a [u8])> + use<'a> {
+        self.offsets.into_iter().zip(self.records())
+    }
+
     /// The position of a state after it has applied this entry.
     pub fn applied(&self) -> Applied {
         let (cluster, partition) = self.log;
@@ -337,51 +347,69 @@ impl<'a> Entry<'a> {
     }
 }
 
-/// The results of the entries of one batch.
+/// The results of the records of one batch.
 #[derive(Debug, Default)]
 pub struct Results {
-    /// The index of the batch's first entry.
-    first: Index,
-    /// The range of each entry's result in `bytes`, starting with the entry `first`. `None` marks a result that is too
-    /// long.
-    ranges: Vec<Option<Range<usize>>>,
+    /// The offset of the batch's first record.
+    first: Offset,
+    /// The range of each record's result in `bytes`, starting with the record `first`.
+    ranges: Vec<std::result::Result<Range<u32>, NoResult>>,
     bytes: Vec<u8>,
 }
 
 impl Results {
-    /// Sets the result of an entry of this batch. The caller that appended the entry gets the result as
-    /// [`crate::Appended::result`], if it is still waiting. The default is an empty result. A result that is longer
-    /// than 32 KiB becomes [`NoResult::TooLarge`](crate::NoResult::TooLarge).
-    pub fn set(&mut self, entry: &Entry<'_>, result: impl AsRef<[u8]>) {
+    /// Sets the result of the record of this batch that has this offset. The caller that appended the record gets the
+    /// result from [`crate::Appended::result`], if it is still waiting. The default is an empty result.
+    ///
+    /// A result that is longer than 32 KiB becomes [`NoResult::TooLarge`]. Once the results of a batch have 32 MiB,
+    /// further ones become [`NoResult::NoMemory`].
+    #[inline]
+    pub fn set(&mut self, offset: Offset, result: impl AsRef<[u8]>) {
         let result = result.as_ref();
         let start = self.bytes.len();
-        let Some(range) = self.slot(entry.index).and_then(|slot| self.ranges.get_mut(slot)) else { return };
-        *range = (result.len() <= RESULT_BYTES_MAX).then(|| {
+        let end = start + result.len();
+        let Some(range) = self.slot(offset).and_then(|slot| self.ranges.get_mut(slot)) else { return };
+        *range = if result.len() > RESULT_BYTES_MAX {
+            Err(NoResult::TooLarge)
+        } else if end > RESULTS_BYTES_MAX {
+            Err(NoResult::NoMemory)
+        } else {
             self.bytes.extend_from_slice(result);
-            start..start + result.len()
-        });
+            Ok(start as u32..end as u32) // both are at most `RESULTS_BYTES_MAX`
+        };
     }
 
-    fn slot(&self, index: Index) -> Option<usize> {
-        usize::try_from(index.0.checked_sub(self.first.0)?).ok()
+    /// Returns the result of the record with this offset, unless the result was too long or the record belongs to
+    /// another batch.
+    pub fn get(&self, offset: Offset) -> Option<&[u8]> {
+        self.bytes_of(self.ranges.get(self.slot(offset)?)?).ok()
     }
 
-    /// Resets the results for a batch with the entries from `first` to `last`.
-    pub(crate) fn reset(&mut self, first: Index, last: Index) {
-        self.first = first;
+    #[inline]
+    fn slot(&self, offset: Offset) -> Option<usize> {
+        usize::try_from(offset.0.checked_sub(self.first.0)?).ok()
+    }
+
+    fn bytes_of(
+        &self,
+        range: &std::result::Result<Range<u32>, NoResult>,
+    ) -> std::result::Result<&[u8], NoResult> {
+        range.clone().map(|range| &self.bytes[range.start as usize..range.end as usize])
+    }
+
+    /// Resets the results for a batch with the records at these offsets.
+    pub(crate) fn reset(&mut self, offsets: Offsets) {
+        self.first = offsets.start;
         self.bytes.clear();
+        self.bytes.shrink_to(RETAINED_RESULT_BYTES);
         self.ranges.clear();
-        self.ranges.extend((first.0..=last.0).map(|_| Some(0..0)));
+        self.ranges.extend((0..offsets.len()).map(|_| Ok(0..0)));
     }
 
-    /// Whether an entry belongs to this batch.
-    pub(crate) fn contains(&self, index: Index) -> bool {
-        self.slot(index).is_some_and(|slot| slot < self.ranges.len())
-    }
-
-    /// Returns the result of the entry with this index, unless it is too long or belongs to another batch.
-    pub fn get(&self, index: Index) -> Option<&[u8]> {
-        self.bytes.get(self.ranges.get(self.slot(index)?)?.clone()?)
+    /// Returns the results of the records at these offsets, if they belong to this batch.
+    pub(crate) fn encode(&self, offsets: Offsets) -> Option<RecordResults> {
+        let ranges = self.ranges.get(self.slot(offsets.start)?..self.slot(offsets.end)?)?;
+        Some(ranges.iter().map(|range| self.bytes_of(range)).collect())
     }
 }
 
@@ -580,6 +608,19 @@ mod tests {
             bytes[bit / 8] ^= 1 << (bit % 8);
             assert!(matches!(Applied::from_bytes(&bytes), Err(MachineError::Rebuild(_))));
         }
+    }
+
+    #[test]
+    fn results_of_a_batch_are_bounded() {
+        let fitting_records = (RESULTS_BYTES_MAX / RESULT_BYTES_MAX) as u32;
+        let offsets = Offsets::new(Offset(5), fitting_records + 1);
+        let mut results = Results::default();
+        results.reset(offsets);
+        offsets.into_iter().for_each(|offset| results.set(offset, [7; RESULT_BYTES_MAX]));
+        let mut encoded = results.encode(offsets).unwrap();
+        assert_eq!(encoded.take_first(fitting_records.into()).last().unwrap().len(), RESULT_BYTES_MAX);
+        assert_eq!(encoded.last(), Err(NoResult::NoMemory));
+        assert_eq!(results.encode(Offsets::new(Offset(4), 2)), None, "offset 4 belongs to another batch");
     }
 
     #[test]

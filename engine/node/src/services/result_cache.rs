@@ -1,34 +1,33 @@
 //! A cache of the most recent results of a shard's state machines, so that a session's retried append gets its original
-//! result.
+//! results.
 //!
 //! Every replica caches the results, so a new leader has those of its predecessor. They are not part of any snapshot,
 //! and are never written to disk.
 
-use bytes::Bytes;
 use std::collections::{BTreeMap, VecDeque};
-use tidelog_protocol::NoResult;
+use tidelog_protocol::{NoResult, RecordResults};
 use tidelog_types::{Generation, Index, PartitionId, Position};
 
 const BYTES_MAX: usize = 16 << 20;
-/// The memory overhead of a cached result, in addition to its bytes.
+/// The memory overhead of the results of an entry, in addition to their bytes.
 const ENTRY_OVERHEAD_BYTES: usize = 160;
 
 type Key = (PartitionId, Index, Generation);
 
 #[derive(Default)]
 pub(crate) struct ResultCache {
-    results: BTreeMap<Key, Result<Box<[u8]>, NoResult>>,
+    results: BTreeMap<Key, RecordResults>,
     /// The keys and their memory costs in bytes, oldest first.
     eviction_order: VecDeque<(Key, usize)>,
     bytes: usize,
 }
 
 impl ResultCache {
-    /// Caches the result of an entry. `None` records that the result is too large.
-    pub(crate) fn insert(&mut self, partition: PartitionId, entry: Position, result: Option<&[u8]>) {
+    /// Caches the results of an entry's records, unless they would evict everything else and still not fit.
+    pub(crate) fn insert(&mut self, partition: PartitionId, entry: Position, results: RecordResults) {
         let key = (partition, entry.index, entry.generation);
-        let cost_bytes = ENTRY_OVERHEAD_BYTES + result.map_or(0, <[u8]>::len);
-        if self.results.insert(key, result.map(Box::from).ok_or(NoResult::TooLarge)).is_none() {
+        let cost_bytes = ENTRY_OVERHEAD_BYTES + results.encoded().map_or(0, <[u8]>::len);
+        if cost_bytes <= BYTES_MAX && self.results.insert(key, results).is_none() {
             self.eviction_order.push_back((key, cost_bytes));
             self.bytes += cost_bytes;
         }
@@ -40,12 +39,9 @@ impl ResultCache {
         }
     }
 
-    pub(crate) fn get(&self, partition: PartitionId, entry: Position) -> Result<Bytes, NoResult> {
-        self.results
-            .get(&(partition, entry.index, entry.generation))
-            .ok_or(NoResult::Evicted)?
-            .clone()
-            .map(Bytes::from)
+    pub(crate) fn get(&self, partition: PartitionId, entry: Position) -> RecordResults {
+        let cached = self.results.get(&(partition, entry.index, entry.generation));
+        cached.cloned().unwrap_or(RecordResults::missing(NoResult::Evicted))
     }
 }
 
@@ -57,13 +53,15 @@ mod tests {
     fn cache_retains_newest_16_mib_of_results() {
         let mut cache = ResultCache::default();
         let position = |index| Position::new(Index(index), Generation(1));
-        // Each result costs 16 KiB, so 1024 results fit, and the 1025th evicts the result at index 0.
+        // With its two-byte length, each result costs 16 KiB, so 1024 results fit, and the 1025th evicts the result at
+        // index 0.
         (0..=1024).for_each(|index| {
-            cache.insert(PartitionId(1), position(index), Some(&[7; (16 << 10) - ENTRY_OVERHEAD_BYTES]))
+            let result = [7; (16 << 10) - ENTRY_OVERHEAD_BYTES - 2];
+            cache.insert(PartitionId(1), position(index), RecordResults::from_iter([Ok(&result[..])]))
         });
         // Look up the evicted result, the oldest retained result, and a result that was never cached.
         let errors = [(1, 0), (1, 1), (2, 1)]
-            .map(|(partition, index)| cache.get(PartitionId(partition), position(index)).err());
+            .map(|(partition, index)| cache.get(PartitionId(partition), position(index)).last().err());
         assert_eq!(errors, [Some(NoResult::Evicted), None, Some(NoResult::Evicted)]);
     }
 }

@@ -62,7 +62,7 @@ impl StateMachine for RecordingMachine {
             );
             applied.entries.push((entry.index.0, entry.records().flatten().copied().collect()));
             applied.applied_since_start += 1;
-            results.set(entry, (applied.entries.len() as u64).to_le_bytes());
+            results.set(entry.offsets.start, (applied.entries.len() as u64).to_le_bytes());
         }
         Ok(())
     }

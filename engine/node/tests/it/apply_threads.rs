@@ -35,7 +35,7 @@ fn entries_committed_during_apply_form_one_batch_that_barrier_awaits() {
     assert!(barrier_while_blocked.is_pending(), "{barrier_while_blocked:?}");
     assert_eq!((barrier.wait().unwrap(), query.wait().unwrap()), (Offset(100), "100".into()));
     for (number, append) in (1..).zip(appends) {
-        assert_eq!(append.wait().unwrap().result.unwrap(), number.to_string());
+        assert_eq!(append.wait().unwrap().result().unwrap(), number.to_string());
     }
     assert_eq!(store.shared().longest_batch, 99);
 }

@@ -447,7 +447,7 @@ impl StateMachine for OffsetRecorder {
                 .lock()
                 .unwrap()
                 .extend((entry.offsets.start.0..).zip(entry.records()).map(|(offset, _)| offset));
-            entry.records().for_each(|record| results.set(entry, record));
+            entry.records_with_offsets().for_each(|(offset, record)| results.set(offset, record));
         }
         Ok(())
     }
@@ -463,8 +463,8 @@ impl StateMachine for OffsetRecorder {
 fn state_machine_gets_each_record_and_snapshot_removes_none() {
     let recorder = OffsetRecorder::default();
     let mut node = Node::create_with(LogOptions::until_trimmed(), recorder.clone().factory());
-    let result = node.run(|log| log.append(Batch::from_iter((0..3).map(record)))).result;
-    assert_eq!(result.unwrap(), record(2));
+    let appended = node.run(|log| log.append(Batch::from_iter((0..3).map(record))));
+    assert!(appended.results().map(Result::unwrap).eq((0..3).map(record)));
     assert_eq!(*recorder.0.lock().unwrap(), [0, 1, 2]);
     let covered_index = node.run(|log| log.snapshot()).index;
     node.run(|log| log.append(record(3)));

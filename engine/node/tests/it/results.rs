@@ -16,12 +16,12 @@ use tidelog::{Appended, Engine, EngineError, Error, NoResult, Outcome, Partition
 use tidelog_sim::World;
 use tidelog_types::limits::RESULT_BYTES_MAX;
 
-/// A state machine whose result is the entry's number, its session sequence number, and its payload. Some payloads
+/// A state machine whose result is the record's number, its session sequence number, and its payload. Some payloads
 /// trigger special behaviour.
 #[derive(Clone, Default)]
 struct Echo {
-    /// The simulated time that applying each entry takes.
-    time_per_entry: Duration,
+    /// The simulated time that applying each record takes.
+    time_per_record: Duration,
     cpu_time: CpuTime,
     /// The payloads of the applied records and of the queries.
     payloads: Arc<Mutex<Vec<Vec<u8>>>>,
@@ -33,24 +33,25 @@ struct Echo {
 
 impl StateMachine for Echo {
     fn apply(&mut self, batch: &[Entry<'_>], results: &mut Results) -> state_machine::Result<()> {
-        for entry in batch {
-            self.cpu_time.spend(self.time_per_entry);
-            let payload = entry.records().last().unwrap();
+        for (entry, (offset, payload)) in
+            batch.iter().flat_map(|entry| std::iter::repeat(entry).zip(entry.records_with_offsets()))
+        {
+            self.cpu_time.spend(self.time_per_record);
             match payload {
                 b"empty" => {}
-                b"longest" => results.set(entry, vec![7; RESULT_BYTES_MAX]),
-                b"too long" => results.set(entry, vec![7; RESULT_BYTES_MAX + 1]),
+                b"longest" => results.set(offset, vec![7; RESULT_BYTES_MAX]),
+                b"too long" => results.set(offset, vec![7; RESULT_BYTES_MAX + 1]),
                 b"fatal" if !self.is_fixed => {
-                    results.set(entry, "not to be sent");
+                    results.set(offset, "not to be sent");
                     return Err(state_machine::MachineError::StopNode("its index file is gone".into()));
                 }
                 payload => {
                     let sequence = entry.session.map_or(0, |session| session.sequence.get());
                     let number = self.payloads.lock().unwrap().len();
-                    results.set(entry, [format!("{number} {sequence} ").as_bytes(), payload].concat());
+                    results.set(offset, [format!("{number} {sequence} ").as_bytes(), payload].concat());
                 }
             }
-            self.payloads.lock().unwrap().extend(entry.records().map(<[u8]>::to_vec));
+            self.payloads.lock().unwrap().push(payload.to_vec());
         }
         Ok(())
     }
@@ -85,7 +86,7 @@ fn open(dir: &Path, echo: &Echo) -> Engine {
 }
 
 fn result_text(appended: &Appended) -> Option<String> {
-    appended.result.as_ref().ok().map(|result| String::from_utf8(result.to_vec()).unwrap())
+    appended.result().ok().map(|result| String::from_utf8(result.to_vec()).unwrap())
 }
 
 #[test]
@@ -111,7 +112,7 @@ fn many_appends_in_flight_each_get_their_own_result() {
         })
         .collect();
     let mut responses: Vec<_> = threads.into_iter().flat_map(|thread| thread.join().unwrap()).collect();
-    responses.sort_by_key(|(appended, _)| appended.index);
+    responses.sort_by_key(|(appended, _)| appended.offsets.start);
     assert_eq!(responses.len() as u64, 3 * APPENDS_PER_THREAD);
     for (number, (appended, payload)) in responses.iter().enumerate() {
         assert_eq!(result_text(appended), Some(format!("{number} 0 {payload}")));
@@ -124,13 +125,13 @@ fn empty_result_is_returned_and_oversized_result_is_not() {
     let dir = TempDir::new().unwrap();
     let engine = open(dir.path(), &Echo::default());
     let log = engine.replica(PartitionId(0));
-    let result = |payload: &'static str| log.append(payload).wait().unwrap().result;
+    let result = |payload: &'static str| log.append(payload).wait().unwrap().result();
     assert_eq!(result("empty").as_deref(), Ok(&b""[..]));
     assert_eq!(result("longest").map(|bytes| bytes.len()), Ok(RESULT_BYTES_MAX));
     assert_eq!(result("too long"), Err(NoResult::TooLarge));
     assert_eq!(result("next").as_deref(), Ok(&b"3 0 next"[..]));
     let log_only = engine.replica(PartitionId(1));
-    assert_eq!(log_only.append("a").wait().unwrap().result, Err(NoResult::NoStateMachine));
+    assert_eq!(log_only.append("a").wait().unwrap().result(), Err(NoResult::NoStateMachine));
     engine.close().wait().unwrap();
 }
 
@@ -138,7 +139,7 @@ fn empty_result_is_returned_and_oversized_result_is_not() {
 /// application, and after its application.
 #[test]
 fn retry_gets_result_of_first_attempt() {
-    let echo = Echo { time_per_entry: Duration::from_millis(2), on_shard: true, ..Echo::default() };
+    let echo = Echo { time_per_record: Duration::from_millis(2), on_shard: true, ..Echo::default() };
     let mut node =
         SimNode::open_with_cpu_time(World::new(1), sim_node::options(), factory(&echo), &echo.cpu_time);
     let log = node.log();
@@ -197,7 +198,7 @@ fn fatal_state_machine_error_stops_node_without_data_loss() {
     assert!(
         completions[..10]
             .iter()
-            .all(|completion| completion.outcome.as_ref().is_ok_and(|appended| appended.result.is_ok()))
+            .all(|completion| completion.outcome.as_ref().is_ok_and(|appended| appended.result().is_ok()))
     );
     for later in &completions[10..] {
         // Appends that the node had not accepted yet when it stopped are rejected.

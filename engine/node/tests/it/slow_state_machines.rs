@@ -70,7 +70,7 @@ fn take_responses(mut queue: RequestQueue) -> Vec<Completed> {
 }
 
 fn has_result(completion: &Completed) -> bool {
-    completion.outcome.as_ref().is_ok_and(|appended| appended.result.is_ok())
+    completion.outcome.as_ref().is_ok_and(|appended| appended.result().is_ok())
 }
 
 #[test]

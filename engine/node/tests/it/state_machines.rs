@@ -108,7 +108,7 @@ impl StateMachine for Store {
         for entry in batch {
             assert_eq!(entry.offsets.start.0, shared.visible.records, "each record is applied once");
             shared.visible = Count { records: entry.offsets.end.0, last_applied: Some(entry.applied()) };
-            results.set(entry, shared.visible.records.to_string());
+            entry.offsets.into_iter().for_each(|offset| results.set(offset, offset.next().to_string()));
         }
         Ok(())
     }
@@ -164,7 +164,7 @@ fn open_on_disk(seed: u64, options: Options) -> (SimNode, Store) {
 impl SimNode {
     /// Appends records of 1,000 bytes one by one, and returns the last result.
     pub(crate) fn append(&mut self, count: u64) -> String {
-        let results = (0..count).map(|_| self.run(self.log().append(vec![7; 1000])).unwrap().result);
+        let results = (0..count).map(|_| self.run(self.log().append(vec![7; 1000])).unwrap().result());
         String::from_utf8(results.last().unwrap().unwrap().into()).unwrap()
     }
 
@@ -379,7 +379,10 @@ fn stop_partition_error_leaves_other_partitions_running() {
     let options = Options { partitions: 2, ..options() };
     let mut node = SimNode::open_with(World::new(9), options.clone(), store.factory());
     store.shared().fail_next = Some(("apply", MachineError::StopPartition("its disk is gone".into())));
-    assert_eq!(node.run(node.log().append("committed")).unwrap().result, Err(tidelog::NoResult::NotApplied));
+    assert_eq!(
+        node.run(node.log().append("committed")).unwrap().result(),
+        Err(tidelog::NoResult::NotApplied)
+    );
     let rejected = node.run(node.log().append("rejected")).unwrap_err();
     assert!(
         matches!(&rejected, Error::Rejected(RequestError::Unavailable { message: reason, .. }) if reason.contains("disk is gone"))

@@ -93,7 +93,7 @@ pub enum FrameKind {
     Admin = 57,
     /// Several non-idempotent, single-record appends, coalesced into one request.
     AppendCoalesced = 58,
-    /// One or more small responses.
+    /// Several small responses, or one response with many results.
     Responses = 48,
     /// The response to a read.
     Records = 49,
@@ -143,7 +143,8 @@ impl FrameKind {
     pub const fn limits(self) -> (u32, u32) {
         use FrameKind as K;
         match self {
-            K::Hello | K::Messages | K::ShardHeartbeat | K::ServerHello | K::Responses => (META_BYTES_MAX, 0),
+            K::Hello | K::Messages | K::ShardHeartbeat | K::ServerHello => (META_BYTES_MAX, 0),
+            K::Responses => (super::RESPONSE_BYTES_MAX as u32, 0),
             K::Rejected | K::ClientHello => (TEXT_BYTES_MAX, 0),
             K::Append => (META_BYTES_MAX, APPEND_BYTES_MAX as u32),
             K::Fetched | K::Fragment => (2 * HEADER_BYTES as u32, APPEND_BYTES_MAX as u32),

@@ -1,6 +1,6 @@
 //! Encoding and decoding of response frames (`docs/internals/formats/wire.md`).
 //!
-//! Read results and node statuses have frames of their own. All other responses are small and are packed into the
+//! Read results and node statuses have frames of their own. All other responses are packed into the
 //! metadata of a *Responses* frame. Each consists of a 32-byte head (request ID, code, record count, length, and two
 //! words `a` and `b` whose meaning depends on the code), followed by variable-length `extra` bytes.
 
@@ -8,7 +8,10 @@ use super::header::{STATUS_BYTES_MAX, TEXT_BYTES_MAX};
 use super::reader::{Reader, text, truncate_utf8};
 use super::reason::WireReason;
 use super::{FrameHeader, WireError, routes};
-use crate::{Bounds, NoResult, NodeStatus, Records, Reply, RequestError, Response, SessionScope};
+use crate::results::ENCODED_BYTES_MAX;
+use crate::{
+    Bounds, NoResult, NodeStatus, RecordResults, Records, Reply, RequestError, Response, SessionScope,
+};
 use bytes::Bytes;
 use core::time::Duration;
 use tidelog_types::limits::RESULT_BYTES_MAX;
@@ -17,7 +20,7 @@ use tidelog_types::{
 };
 
 const HEAD_BYTES: usize = 32;
-/// Size of the first record's offset, which precedes the result in an append response.
+/// Size of the first record's offset, which precedes the results in an append response.
 const OFFSET_BYTES: usize = 8;
 
 /// The response codes. Each is named after the variant of `Reply` or `RequestError` that it encodes, and that variant
@@ -26,7 +29,7 @@ mod codes {
     // Replies.
     pub(super) const APPENDED: u8 = 1;
     pub(super) const SESSION_OPENED: u8 = 2;
-    pub(super) const APPENDED_WITH_RESULT: u8 = 4;
+    pub(super) const APPENDED_WITH_RESULTS: u8 = 4;
     pub(super) const QUERY_RESULT: u8 = 10;
     pub(super) const ROUTES: u8 = 11;
     pub(super) const BOUNDS: u8 = 64;
@@ -79,20 +82,14 @@ pub struct DecodedResponse {
 /// Appends a small response to the metadata of a *Responses* frame.
 ///
 /// # Panics
-/// If the response holds records or a status, which have frames of their own, or a result larger than
-/// [`RESULT_BYTES_MAX`].
+/// If the response holds records or a status, which have frames of their own, or a query result larger
+/// than [`RESULT_BYTES_MAX`].
 pub fn encode_response(out: &mut Vec<u8>, request_id: u64, response: &Response) {
     let session_bytes;
     let body;
     let (code, a, b, extra): (u8, u64, u64, &[u8]) = match response {
-        Ok(Reply::Appended { offsets, position, result }) => {
-            return encode_appended(
-                out,
-                request_id,
-                *offsets,
-                *position,
-                result.as_deref().map_err(|reason| *reason),
-            );
+        Ok(Reply::Appended { offsets, position, results }) => {
+            return encode_appended(out, request_id, *offsets, *position, results.encoded());
         }
         Ok(Reply::Bounds(bounds)) => {
             body = to_bytes(bounds);
@@ -192,30 +189,31 @@ fn error_fields(error: &RequestError) -> (u8, u64, u64, &[u8]) {
     }
 }
 
-/// [`encode_response`] for an append. The record count is stored in the three bytes after the code.
+/// [`encode_response`] for an append. The record count is stored in the three bytes after the code. `results`
+/// comes from [`RecordResults::encoded`].
 ///
 /// # Panics
-/// If the result is larger than [`RESULT_BYTES_MAX`].
+/// If the response is larger than [`RESPONSE_BYTES_MAX`].
 #[inline]
 pub fn encode_appended(
     out: &mut Vec<u8>,
     request_id: u64,
     offsets: Offsets,
     position: Position,
-    result: Result<&[u8], NoResult>,
+    results: Result<&[u8], NoResult>,
 ) {
     let reason_byte;
-    // Without a result, one byte gives the reason. It is omitted if the partition has no state machine.
-    let (code, result) = match result {
+    // Without results, one byte gives the reason. It is omitted if the partition has no state machine.
+    let (code, result) = match results {
         Err(NoResult::NoStateMachine) => (codes::APPENDED, None),
         Err(reason) => {
             reason_byte = [reason as u8];
             (codes::APPENDED, Some(&reason_byte[..]))
         }
-        Ok(result) => (codes::APPENDED_WITH_RESULT, Some(result)),
+        Ok(result) => (codes::APPENDED_WITH_RESULTS, Some(result)),
     };
     let len = result.map_or(0, <[u8]>::len);
-    assert!(len <= RESULT_BYTES_MAX, "a result of {len} bytes is over the limit");
+    assert!(len <= ENCODED_BYTES_MAX, "results of {len} bytes are over the limit");
     // This word is bytes 8 to 15 of the head: the code (1 byte), the record count (3) and the length of `extra` (4).
     let code_and_sizes =
         u64::from(code) | (offsets.len() & 0xff_ffff) << 8 | ((OFFSET_BYTES + len) as u64) << 32;
@@ -241,11 +239,11 @@ fn from_bytes<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> Result<T, WireErr
 /// The size of an append response without a result.
 pub const APPENDED_BYTES: usize = HEAD_BYTES + OFFSET_BYTES;
 /// The maximum number of bytes that [`encode_response`] appends.
-pub const RESPONSE_BYTES_MAX: usize = HEAD_BYTES + OFFSET_BYTES + RESULT_BYTES_MAX;
+pub const RESPONSE_BYTES_MAX: usize = HEAD_BYTES + OFFSET_BYTES + ENCODED_BYTES_MAX;
 
 const _: () =
     assert!(TEXT_BYTES_MAX as usize <= RESULT_BYTES_MAX, "no text may be longer than the longest result");
-const _: () = assert!(RESULT_BYTES_MAX.is_multiple_of(8), "the longest response needs no padding");
+const _: () = assert!(ENCODED_BYTES_MAX.is_multiple_of(8), "the longest response needs no padding");
 
 fn decode_response(reader: &mut Reader<'_>) -> Result<DecodedResponse, WireError> {
     let request_id = reader.u64()?;
@@ -259,22 +257,24 @@ fn decode_response(reader: &mut Reader<'_>) -> Result<DecodedResponse, WireError
     let (words_used, extra_max) = field_limits(code);
     let has_stray_a = words_used < 1 && a != 0;
     let has_stray_b = words_used < 2 && b != 0;
-    let has_stray_count = count != 0 && !matches!(code, codes::APPENDED | codes::APPENDED_WITH_RESULT);
+    let has_stray_count = count != 0 && !matches!(code, codes::APPENDED | codes::APPENDED_WITH_RESULTS);
     if has_stray_a || has_stray_b || extra_len > extra_max || has_stray_count {
         return Err(WireError::Field("unused fields of a response"));
     }
     let position = Position::new(Index(a), Generation(b));
     let response = match code {
-        codes::APPENDED | codes::APPENDED_WITH_RESULT => {
-            let (first_offset, result) = extra.split_first_chunk().ok_or(WireError::Truncated)?;
+        codes::APPENDED | codes::APPENDED_WITH_RESULTS => {
+            let (first_offset, results) = extra.split_first_chunk().ok_or(WireError::Truncated)?;
             let offsets = Offsets::new(Offset(u64::from_le_bytes(*first_offset)), count);
-            let result = match result {
-                _ if code == codes::APPENDED_WITH_RESULT => Ok(Bytes::copy_from_slice(result)),
-                [] => Err(NoResult::NoStateMachine),
-                [reason @ 1..=4] => Err(NoResult::ALL[usize::from(*reason)]),
+            let results = match results {
+                _ if code == codes::APPENDED_WITH_RESULTS => {
+                    RecordResults::decode(results, count).ok_or(WireError::Field("results of an append"))?
+                }
+                [] => RecordResults::missing(NoResult::NoStateMachine),
+                [reason @ 1..=4] => RecordResults::missing(NoResult::ALL[usize::from(*reason)]),
                 _ => return Err(WireError::Field("reason for a missing result")),
             };
-            Ok(Reply::Appended { offsets, position, result })
+            Ok(Reply::Appended { offsets, position, results })
         }
         codes::BOUNDS => Ok(Reply::Bounds(from_bytes(extra)?)),
         codes::WRITER_ACQUIRED => Ok(Reply::WriterAcquired(from_bytes(extra)?)),
@@ -294,7 +294,7 @@ fn decode_response(reader: &mut Reader<'_>) -> Result<DecodedResponse, WireError
 fn field_limits(code: u8) -> (u8, usize) {
     match code {
         codes::APPENDED => (2, OFFSET_BYTES + 1),
-        codes::APPENDED_WITH_RESULT => (2, OFFSET_BYTES + RESULT_BYTES_MAX),
+        codes::APPENDED_WITH_RESULTS => (2, OFFSET_BYTES + ENCODED_BYTES_MAX),
         codes::BUSY
         | codes::TOO_LARGE
         | codes::AHEAD

@@ -15,8 +15,8 @@ use tidelog_protocol::frame::{
 };
 use tidelog_protocol::{
     Admin, AdminReply, AdmissionId, Batch, Bounds, BusyReason, Conditions, ConsistencyLevel, Cursor,
-    Description, Export, InvalidReason, Operation, Read, ReadToken, Records, Reply, Request, RequestError,
-    Response, SessionScope, Start, TransferReason, UnavailableReason, Until, WaitPolicy, Write,
+    Description, Export, InvalidReason, Operation, Read, ReadToken, RecordResults, Records, Reply, Request,
+    RequestError, Response, SessionScope, Start, TransferReason, UnavailableReason, Until, WaitPolicy, Write,
     WriterAcquired,
 };
 use tidelog_types::limits::RESULT_BYTES_MAX;
@@ -231,19 +231,18 @@ prop_compose! {
 fn small_response() -> impl Strategy<Value = Response> {
     use tidelog_protocol::NoResult::*;
     prop_oneof![
-        (position(), any::<u64>(), 1..=1u32 << 16, any::<Option<Vec<u8>>>()).prop_map(
-            |(position, seed, count, result)| {
+        (position(), any::<u64>(), 1..=1u32 << 16, prop::collection::vec(any::<Option<Vec<u8>>>(), 0..4))
+            .prop_map(|(position, seed, count, results)| {
+                let reason = [NoStateMachine, TooLarge, NotApplied, NoMemory, Evicted][seed as usize % 5];
+                let (count, results) = match results.len() {
+                    0 => (count, RecordResults::missing(reason)),
+                    count => {
+                        (count as u32, results.iter().map(|result| result.as_deref().ok_or(reason)).collect())
+                    }
+                };
                 // Halve the seed so that the range of offsets cannot overflow.
-                let offsets = Offsets::new(Offset(seed / 2), count);
-                Ok(Reply::Appended {
-                    offsets,
-                    position,
-                    result: result
-                        .map(Bytes::from)
-                        .ok_or([NoStateMachine, TooLarge, NotApplied, NoMemory, Evicted][seed as usize % 5]),
-                })
-            }
-        ),
+                Ok(Reply::Appended { offsets: Offsets::new(Offset(seed / 2), count), position, results })
+            }),
         bounds().prop_map(|bounds| Ok(Reply::Bounds(bounds))),
         any::<[u64; 4]>().prop_map(|[session, token, end, recovery_epoch]| {
             Ok(Reply::WriterAcquired(WriterAcquired {
@@ -471,17 +470,17 @@ fn append_response_matches_documented_example() {
     assert_eq!(bytes.len(), 128);
     let (header, meta) = parse_frame(&bytes);
     assert_eq!((header.kind, header.meta_len), (FrameKind::Responses, 48));
-    // Request 7; code 4 (appended, with a result) for one record; and 11 bytes after the head: the offset and the
-    // result.
-    assert_eq!((u64_at(meta, 0), &meta[8..12], u32_at(meta, 12)), (7, &[4, 1, 0, 0][..], 11));
+    // Request 7; code 4 (appended, with results) for one record; and 13 bytes after the head: the offset, and the
+    // result with its length.
+    assert_eq!((u64_at(meta, 0), &meta[8..12], u32_at(meta, 12)), (7, &[4, 1, 0, 0][..], 13));
     // The index, the generation and the offset.
     assert_eq!((u64_at(meta, 16), u64_at(meta, 24), u64_at(meta, 32)), (41, 2, 38));
-    assert_eq!(&meta[40..], b"old\0\0\0\0\0");
+    assert_eq!(&meta[40..], b"\x03\0old\0\0\0");
     let position = Position::new(Index(41), Generation(2));
     let reply = Reply::Appended {
         offsets: Offsets::new(Offset(38), 1),
         position,
-        result: Ok(Bytes::from_static(b"old")),
+        results: RecordResults::from_iter([Ok(&b"old"[..])]),
     };
     let decoded: Vec<_> = wire::decode_responses(meta).map(Result::unwrap).collect();
     assert_eq!((decoded.len(), decoded[0].request_id, &decoded[0].response), (1, 7, &Ok(reply)));
@@ -494,7 +493,10 @@ fn absent_empty_and_maximum_results_round_trip() {
         Ok(Reply::Appended {
             offsets: Offsets::new(Offset(38), 1),
             position,
-            result: result.ok_or(tidelog_protocol::NoResult::NoStateMachine),
+            results: result
+                .map_or(RecordResults::missing(tidelog_protocol::NoResult::NoStateMachine), |result| {
+                    RecordResults::from_iter([Ok(&result[..])])
+                }),
         })
     };
     let encode = |result: Option<Bytes>| {
@@ -505,18 +507,18 @@ fn absent_empty_and_maximum_results_round_trip() {
     let longest = Bytes::from(vec![9; RESULT_BYTES_MAX]);
     // Without result bytes, a response is its 32-byte head and the 8-byte offset.
     for (result, expected_len) in
-        [(None, 40), (Some(Bytes::new()), 40), (Some(longest), wire::RESPONSE_BYTES_MAX)]
+        [(None, 40), (Some(Bytes::new()), 48), (Some(longest), 48 + RESULT_BYTES_MAX)]
     {
         let frame_meta = encode(result.clone());
         assert_eq!(frame_meta.len(), expected_len);
         let decoded = wire::decode_responses(&frame_meta).next().unwrap().unwrap();
         assert_eq!(decoded.response, appended(result));
     }
-    // No node sends a longer result, so forge one: raise the length field and append 8 bytes. The decoder must reject
-    // it.
+    // No node sends a longer result, so forge one: raise both length fields by one, into the padding. The decoder must
+    // reject it.
     let mut forged = encode(Some(Bytes::from(vec![9; RESULT_BYTES_MAX])));
-    forged[12..16].copy_from_slice(&(RESULT_BYTES_MAX as u32 + 16).to_le_bytes());
-    forged.extend_from_slice(&[9; 8]);
+    forged[12] += 1;
+    forged[40] += 1;
     assert!(wire::decode_responses(&forged).next().unwrap().is_err());
 }
 

@@ -43,7 +43,8 @@ impl Dispatcher {
         match (result, connection, key) {
             (Ok(Output::Connected { conn, .. }), Some(connection), Some(key)) => {
                 let (size_min, size_max) = RECV_BUFFER_BOUNDS;
-                let inbound = Inbound::new(io.buffers(), size_min, size_max);
+                let mut inbound = Inbound::new(io.buffers(), size_min, size_max);
+                inbound.expect_responses();
                 let mut pipe = Pipe::new(conn, key, inbound, io.clock().now);
                 self.options.tls.iter().for_each(|tls| pipe.set_layer(io, tls.client_layer()));
                 let mut hello = Vec::new();

@@ -12,7 +12,7 @@ use crate::{ClientOptions, Error};
 use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet};
 use tidelog_connection::{Slab, SlabKey};
-use tidelog_protocol::{NoResult, Reply, Request};
+use tidelog_protocol::{Reply, Request};
 use tidelog_types::{AppendOptions, Monotonic, Offsets, PartitionId, Sequence, SessionId, framed_bytes};
 
 /// The shortest interval between two scans for requests that have passed their deadline.
@@ -251,9 +251,7 @@ impl Requests {
         let count = request_count(&pending.request);
         if pending.request.as_coalesced().is_some() {
             result = result.and_then(|reply| match reply {
-                Reply::Appended { offsets, position, .. } if offsets.len() == count as u64 => {
-                    Ok(Reply::Appended { offsets, position, result: Err(NoResult::NoStateMachine) })
-                }
+                Reply::Appended { offsets, .. } if offsets.len() == count as u64 => Ok(reply),
                 _ => Err(Error::Unknown { reason: "the node's response does not match the appends".into() }),
             });
         }
@@ -300,7 +298,7 @@ pub struct FinishedRequest {
     /// The tag under which the request was submitted.
     pub tag: u64,
     /// The number of requests with consecutive tags that this is the result of. It is 1 except for a coalesced request,
-    /// whose appends then get one offset each ([`Self::split`]).
+    /// whose appends then get one offset and one result each ([`Self::split`]).
     pub count: usize,
     /// The reply, or the error.
     pub result: Result<Reply, Error>,
@@ -315,11 +313,22 @@ impl FinishedRequest {
     /// Returns a separate result for each of the [`count`](Self::count) requests.
     pub fn split(self) -> impl Iterator<Item = FinishedRequest> {
         let FinishedRequest { tag, count, result } = self;
-        std::iter::repeat_n(result, count).zip(0..).map(move |(mut result, index)| {
-            if let (Ok(Reply::Appended { offsets, .. }), 2..) = (&mut result, count) {
-                *offsets = Offsets::new(offsets.start.plus(index), 1);
-            }
-            FinishedRequest::new(tag + index, result)
+        let mut rest = Some(result);
+        (1..=count).filter_map(move |number| {
+            let result = match &mut rest {
+                _ if number == count => rest.take()?,
+                Some(Ok(Reply::Appended { offsets, position, results })) => {
+                    let first = Offsets::new(offsets.start, 1);
+                    offsets.start = first.end;
+                    Ok(Reply::Appended {
+                        offsets: first,
+                        position: *position,
+                        results: results.take_first(1),
+                    })
+                }
+                other => other.clone()?,
+            };
+            Some(FinishedRequest::new(tag + number as u64 - 1, result))
         })
     }
 }

@@ -7,8 +7,8 @@
 use super::pending::{PendingRequest, PendingRequests};
 use crate::accounts::Pool;
 use crate::wire::{
-    DecodedRequest, FrameKind, HEADER_BYTES, META_BYTES_MAX, RESPONSE_BYTES_MAX, encode_appended,
-    encode_response, encode_status, records_head,
+    DecodedRequest, FrameKind, HEADER_BYTES, META_BYTES_MAX, encode_appended, encode_response, encode_status,
+    records_head,
 };
 use bytes::Bytes;
 use core::time::Duration;
@@ -171,8 +171,8 @@ impl ClientConnection {
         self.pending.insert(decoded, cost, now)
     }
 
-    /// Queues the response to a request, and returns its size in bytes. The state machine's result of an append is
-    /// omitted if it needs more memory than the request held plus `headroom`, because appends are admitted before the
+    /// Queues the response to a request, and returns its size in bytes. The results of an append are
+    /// omitted if they need more memory than the request held plus `headroom`, because appends are admitted before the
     /// size of their results is known.
     #[inline]
     pub(super) fn respond(
@@ -183,14 +183,14 @@ impl ClientConnection {
     ) -> usize {
         self.unsent_responses += 1;
         match response {
-            Ok(Reply::Appended { offsets, position, result }) => {
-                let result = match &result {
-                    Ok(result) if HEADER_BYTES + result.len() > pending.bytes + headroom() => {
+            Ok(Reply::Appended { offsets, position, results }) => {
+                let results = match results.encoded() {
+                    Ok(encoded) if HEADER_BYTES + encoded.len() > pending.bytes + headroom() => {
                         Err(NoResult::NoMemory)
                     }
-                    result => result.as_deref().map_err(|reason| *reason),
+                    results => results,
                 };
-                self.queue_small(|out| encode_appended(out, pending.request_id, offsets, position, result))
+                self.queue_small(|out| encode_appended(out, pending.request_id, offsets, position, results))
             }
             other => self.queue(pending.request_id, other),
         }
@@ -241,7 +241,8 @@ impl ClientConnection {
         let len_before = self.small_responses.len();
         encode(&mut self.small_responses);
         let bytes = self.small_responses.len() - len_before;
-        if self.open_frame.bytes + bytes > META_BYTES_MAX as usize {
+        // A response with many results exceeds the usual size of a frame, and so gets a frame of its own.
+        if self.open_frame.bytes + bytes > META_BYTES_MAX as usize && self.open_frame.responses > 0 {
             self.full_frames.push_back(std::mem::take(&mut self.open_frame));
         }
         self.open_frame.responses += 1;
@@ -302,21 +303,20 @@ impl ClientConnection {
     }
 }
 
-const _: () =
-    assert!(RESPONSE_BYTES_MAX <= META_BYTES_MAX as usize, "any small response fits a Responses frame");
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::wire::{self, DecodedResponse};
     use tidelog_connection::Inbound;
     use tidelog_io::BufferPool;
-    use tidelog_protocol::{ConsistencyLevel, Read, Records, Request, Start};
+    use tidelog_protocol::{ConsistencyLevel, Read, RecordResults, Records, Request, Start};
     use tidelog_types::{AppendOptions, Generation, Index, Offset, Offsets, Position};
 
     fn appended(position: Position, result: Option<Bytes>) -> Response {
-        let result = result.ok_or(NoResult::NoStateMachine);
-        Ok(Reply::Appended { offsets: Offsets::new(Offset(position.index.0), 1), position, result })
+        let results = result.map_or(RecordResults::missing(NoResult::NoStateMachine), |result| {
+            RecordResults::from_iter([Ok(&result[..])])
+        });
+        Ok(Reply::Appended { offsets: Offsets::new(Offset(position.index.0), 1), position, results })
     }
 
     fn append(request_id: u64) -> DecodedRequest {
@@ -397,21 +397,23 @@ mod tests {
             let (_, mut responses) = receive(connection.take_send());
             connection.on_sent();
             match responses.remove(0).response {
-                Ok(Reply::Appended { position: at, result, .. }) if at == position => result
+                Ok(Reply::Appended { position: at, results, .. }) if at == position => results
+                    .last()
                     .map(|bytes| bytes.len())
                     .map_err(|reason| assert_eq!(reason, NoResult::NoMemory))
                     .ok(),
                 other => panic!("{other:?}"),
             }
         };
-        // The payload of the request has three bytes, so a result may have three bytes plus the headroom.
+        // The payload of the request has three bytes, so a result and its two-byte length may have three bytes plus the
+        // headroom.
         assert_eq!(
-            (sent_result_len(0, 0), sent_result_len(3, 0), sent_result_len(4, 0)),
-            (Some(0), Some(3), None)
+            (sent_result_len(0, 0), sent_result_len(1, 0), sent_result_len(2, 0)),
+            (Some(0), Some(1), None)
         );
         assert_eq!(
-            (sent_result_len(4, 1), sent_result_len(30_000, 30_000), sent_result_len(32 << 10, 30_000)),
-            (Some(4), Some(30_000), None)
+            (sent_result_len(2, 1), sent_result_len(30_000, 30_000), sent_result_len(32 << 10, 30_000)),
+            (Some(2), Some(30_000), None)
         );
         assert_eq!(sent_result_len(32 << 10, 32 << 10), Some(32 << 10));
         assert_eq!(connection.in_flight_bytes(), 0);

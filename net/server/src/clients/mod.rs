@@ -718,13 +718,14 @@ impl ClientServer {
     /// converted to an error like any other denial.
     fn audit_denial(&self, connections: &mut Connections, to: ClientRef, response: &mut Response) {
         let key = SlabKey(to.connection);
-        if let Ok(Reply::Appended { result: Ok(result), .. }) = response
+        if let Ok(Reply::Appended { results, .. }) = response
             && self
                 .clients
                 .get(key)
                 .and_then(|client| client.requests.pending.get(to.request))
                 .is_some_and(|pending| pending.is_command)
-            && let Some(Outcome::Denied(reason)) = Outcome::decode(result)
+            && let Ok(result) = results.last()
+            && let Some(Outcome::Denied(reason)) = Outcome::decode(&result)
         {
             *response = Err(RequestError::Denied { reason });
         }

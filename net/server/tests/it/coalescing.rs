@@ -109,12 +109,15 @@ fn coalesced_appends_follow_leader_and_keep_own_timeouts() {
     );
 }
 
-/// A state machine that returns each entry's records as its result.
+/// A state machine that returns each record as its result.
 pub(crate) struct Echo;
 
 impl StateMachine for Echo {
     fn apply(&mut self, batch: &[Entry<'_>], results: &mut Results) -> state_machine::Result<()> {
-        batch.iter().for_each(|entry| results.set(entry, Vec::from_iter(entry.records()).concat()));
+        batch
+            .iter()
+            .flat_map(Entry::records_with_offsets)
+            .for_each(|(offset, record)| results.set(offset, record));
         Ok(())
     }
 
@@ -133,7 +136,32 @@ fn each_coalesced_append_gets_its_own_result() {
     let log = cluster.client().partition_by_id(PARTITION);
     cluster.run(log.append("first")).unwrap();
     let appended = append_all(&mut cluster, &log, &Vec::from_iter(0..200));
-    assert!(appended.into_iter().map(|appended| appended.unwrap().result.unwrap().len()).eq(0..200));
+    assert!(appended.into_iter().map(|appended| appended.unwrap().result().unwrap().len()).eq(0..200));
+}
+
+/// The results of the batch exceed the usual size of a frame many times over.
+#[test]
+fn each_record_of_a_batch_gets_a_result_of_the_maximum_size() {
+    let mut cluster = TestCluster::new(1, |_| Box::new(|_| Some(Box::new(Echo) as Box<dyn StateMachine>)));
+    let log = cluster.client().partition_by_id(PARTITION);
+    let records = Vec::from_iter((0..40).map(|number| vec![number; tidelog_types::limits::RESULT_BYTES_MAX]));
+    let appended = cluster.run(log.append(tidelog::Batch::from_iter(&records))).unwrap();
+    assert!(appended.results().map(Result::unwrap).eq(records));
+}
+
+#[test]
+fn packed_sends_of_a_writer_get_their_own_results() {
+    let mut cluster = TestCluster::new(3, |_| Box::new(|_| Some(Box::new(Echo) as Box<dyn StateMachine>)));
+    let log = cluster.client().partition_by_id(PARTITION);
+    let writer = cluster.run(log.writer()).unwrap();
+    let sends = Vec::from_iter((0..5000).map(|number| writer.try_send(number.to_string()).unwrap()));
+    let mut entries = std::collections::BTreeSet::new();
+    for (number, send) in sends.into_iter().enumerate() {
+        let appended = cluster.run(send).unwrap();
+        assert_eq!(appended.result().unwrap(), number.to_string());
+        entries.insert(appended.index);
+    }
+    assert!(entries.len() < 100, "{} entries", entries.len());
 }
 
 #[test]

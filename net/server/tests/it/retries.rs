@@ -14,8 +14,8 @@ struct PreviousPayload(Vec<u8>);
 
 impl StateMachine for PreviousPayload {
     fn apply(&mut self, batch: &[Entry<'_>], results: &mut Results) -> state_machine::Result<()> {
-        for entry in batch {
-            results.set(entry, std::mem::replace(&mut self.0, entry.records().flatten().copied().collect()));
+        for (offset, record) in batch.iter().flat_map(Entry::records_with_offsets) {
+            results.set(offset, std::mem::replace(&mut self.0, record.to_vec()));
         }
         Ok(())
     }
@@ -37,7 +37,8 @@ fn client_receives_state_machine_results() {
     let node_count = 1;
     let mut cluster = TestCluster::with(seed, node_count, &[("cluster.partitions", "2")], state_machines);
     let log = cluster.client().partition_by_id(PARTITION);
-    let mut append_and_get_result = |payload: &'static [u8]| cluster.run(log.append(payload)).unwrap().result;
+    let mut append_and_get_result =
+        |payload: &'static [u8]| cluster.run(log.append(payload)).unwrap().result();
     assert_eq!(
         append_and_get_result(b"first").as_deref(),
         Ok(&b""[..]),
@@ -48,15 +49,15 @@ fn client_receives_state_machine_results() {
     let session_ref = SessionRef { session, sequence: Sequence(1) };
     let third = cluster.run(log.append_once(session_ref, "third")).unwrap();
     let retry = cluster.run(log.append_once(session_ref, "third")).unwrap();
-    assert_eq!(third.result.as_deref(), Ok(&b"second"[..]));
+    assert_eq!(third.result().as_deref(), Ok(&b"second"[..]));
     assert_eq!(
-        (retry.position, retry.result),
-        (third.position, third.result),
+        (retry.position, retry.result()),
+        (third.position, third.result()),
         "a retry of an entry that is already applied must return the original result"
     );
     let without_state_machine =
         cluster.run(cluster.client().partition_by_id(PartitionId(1)).append("a")).unwrap();
-    assert_eq!(without_state_machine.result, Err(tidelog::NoResult::NoStateMachine));
+    assert_eq!(without_state_machine.result(), Err(tidelog::NoResult::NoStateMachine));
 }
 
 #[test]

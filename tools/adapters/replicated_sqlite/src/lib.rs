@@ -128,14 +128,14 @@ impl StateMachine for Database {
         let mut skipped_statements = Vec::new();
         'redo_batch: loop {
             let transaction = self.db().unchecked_transaction().map_err(to_machine_error)?;
-            let statements = batch.iter().flat_map(|entry| entry.records().map(move |sql| (entry, sql)));
-            for (index, (entry, sql)) in
+            let statements = batch.iter().flat_map(Entry::records_with_offsets);
+            for (index, (offset, sql)) in
                 statements.enumerate().filter(|(index, _)| !skipped_statements.contains(index))
             {
                 match self.run(sql, /* is_write */ true) {
-                    Ok(changes) => results.set(entry, format!("OK {changes}")),
+                    Ok(changes) => results.set(offset, format!("OK {changes}")),
                     Err(error) if local_failure(&error).is_some() => return Err(to_machine_error(error)),
-                    Err(error) => results.set(entry, format!("ERROR {error}")),
+                    Err(error) => results.set(offset, format!("ERROR {error}")),
                 }
                 // The connection is back in autocommit mode if a conflict with `OR ROLLBACK` has ended the transaction.
                 // That has also undone the earlier statements, so redo the batch without this statement.

@@ -29,7 +29,7 @@ fn serve(mut socket: &TcpStream, cluster: &Cluster) -> std::io::Result<()> {
         let response = log.clone().and_then(|log| match is_query {
             true => log.query(sql, ConsistencyLevel::Linearizable).wait(),
             // A committed write has no result if the leader changed meanwhile. The response is then `DONE`.
-            false => log.append(sql).wait().map(|appended| appended.result.unwrap_or("DONE".into())),
+            false => log.append(sql).wait().map(|appended| appended.result().unwrap_or("DONE".into())),
         });
         cached_log = log.ok().filter(|_| response.is_ok());
         // `UNKNOWN` means that the write may have been committed, and `RETRY` that the statement had no effect.

@@ -206,5 +206,5 @@ fn every_record_in_entry_is_executed() {
     });
     let log = cluster.client().partition_by_id(tidelog::PartitionId(0));
     let statements = tidelog::Batch::from_iter(["CREATE TABLE t (a)", "INSERT INTO t VALUES (1), (2)"]);
-    assert_eq!(cluster.run(log.append(statements)).unwrap().result.unwrap(), "OK 2");
+    assert_eq!(cluster.run(log.append(statements)).unwrap().result().unwrap(), "OK 2");
 }

@@ -26,7 +26,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::Poll;
 use std::time::Duration;
-use tidelog::internal::request::Reply;
+use tidelog::internal::request::{RecordResults, Reply};
 use tidelog::writes::{Completed, RequestQueue};
 use tidelog::{Batch, ConsistencyLevel, Error, NoResult, Partition, RequestError};
 use tidelog_net::ClientRequest;
@@ -133,6 +133,9 @@ struct AppendLine {
     /// Why the state machine's result is unknown.
     #[serde(skip_serializing_if = "Option::is_none")]
     no_result: Option<String>,
+    /// The results of the batch's records that have not been printed yet.
+    #[serde(skip)]
+    results: Option<RecordResults>,
     #[serde(skip_serializing_if = "Option::is_none")]
     error: Option<String>,
     /// The log's next offset, if the record was rejected because of `--expect`, or because the log is sealed.
@@ -155,19 +158,25 @@ impl AppendLine {
         ))
     }
 
+    /// Makes this the line with the result of the batch's next record.
+    fn take_next_result(&mut self) {
+        let Some(result) = self.results.as_mut().map(|results| results.take_first(1).last()) else { return };
+        self.result = result.as_deref().ok().map(base64);
+        self.no_result = result
+            .err()
+            .filter(|reason| *reason != NoResult::NoStateMachine)
+            .map(|reason| reason.to_string());
+    }
+
     fn from_result(result: &Result<Reply, Error>) -> AppendLine {
         let line = AppendLine::default();
         match result {
-            Ok(Reply::Appended { offsets, position, result }) => AppendLine {
+            Ok(Reply::Appended { offsets, position, results }) => AppendLine {
                 outcome: "acked",
                 offset: Some(offsets.start.get()),
                 generation: Some(position.generation.get()),
                 index: Some(position.index.get()),
-                result: result.as_deref().ok().map(base64),
-                no_result: match result {
-                    Ok(_) | Err(NoResult::NoStateMachine) => None,
-                    Err(reason) => Some(reason.to_string()),
-                },
+                results: Some(results.clone()),
                 ..line
             },
             Ok(_) => AppendLine {
@@ -668,10 +677,8 @@ impl OutcomePrinter {
             }
             match (self.output, &line.error) {
                 (Output::Json, _) => {
-                    // The state machine's result belongs to the last record of the batch.
-                    let mut result = line.result.take();
-                    for remaining in (0..record_count).rev() {
-                        line.result = result.take_if(|_| remaining == 0);
+                    for _ in 0..record_count {
+                        line.take_next_result();
                         self.out.object(&line)?;
                         line.offset = line.offset.map(|offset| offset + 1);
                     }
@@ -763,9 +770,13 @@ mod tests {
             let reply = Ok(Reply::Appended {
                 offsets: Offsets::new(Offset(5), 1),
                 position,
-                result: result.map(Into::into).ok_or(tidelog::NoResult::NoStateMachine),
+                results: RecordResults::from_iter([result
+                    .map(str::as_bytes)
+                    .ok_or(NoResult::NoStateMachine)]),
             });
-            serde_json::to_string(&AppendLine::from_result(&reply)).unwrap()
+            let mut line = AppendLine::from_result(&reply);
+            line.take_next_result();
+            serde_json::to_string(&line).unwrap()
         };
         let without_result = r#"{"sequence":0,"outcome":"acked","log":"default","partition":0,"offset":5,"generation":2,"index":7}"#;
         assert_eq!(line(None), without_result);

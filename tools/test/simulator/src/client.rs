@@ -439,12 +439,12 @@ impl Client {
                 keys::on_response(sent, result, checkers)?;
                 Ok(None)
             }
-            (SentRequest::Append(append, _), Ok(Reply::Appended { offsets, position, result })) => {
+            (SentRequest::Append(append, _), Ok(Reply::Appended { offsets, position, results })) => {
                 if checks_responses {
                     let lease_fence = append.fence.filter(|fence| fence.resource.is_named());
                     lease_fence.map_or(Ok(()), |fence| checkers.holders.check_granted(fence))?;
                     let (history, commits) = checkers.history_and_commits();
-                    history.check_append(&append, &Appended::new(offsets, position, result), commits)?;
+                    history.check_append(&append, &Appended::new(offsets, position, results), commits)?;
                 }
                 self.on_append_acked(&append);
                 Ok(Some(append.partition))
@@ -490,8 +490,8 @@ impl Client {
                 checkers.check_rejection(read.partition, &rejection)?;
                 Ok(None)
             }
-            (SentRequest::Lease(sent), Ok(Reply::Appended { result, .. })) => {
-                if checks_responses && let Ok(result) = result {
+            (SentRequest::Lease(sent), Ok(Reply::Appended { results, .. })) => {
+                if checks_responses && let Ok(result) = results.last() {
                     self.on_lease_response(sent, &result, checkers)?;
                 }
                 Ok(None)

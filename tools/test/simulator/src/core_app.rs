@@ -56,10 +56,13 @@ enum AppResponse {
 impl AppResponse {
     fn decode(result: Result<Reply, Error>) -> Result<AppResponse, Violation> {
         let response = match &result {
-            Err(_) | Ok(Reply::Appended { result: Err(_), .. }) => Some(AppResponse::NoResult),
-            Ok(Reply::Appended { position, result: Ok(bytes), .. }) => {
-                Outcome::decode(bytes).map(|outcome| AppResponse::Outcome(outcome, position.generation))
-            }
+            Err(_) => Some(AppResponse::NoResult),
+            Ok(Reply::Appended { position, results, .. }) => match results.last() {
+                Ok(bytes) => {
+                    Outcome::decode(&bytes).map(|outcome| AppResponse::Outcome(outcome, position.generation))
+                }
+                Err(_) => Some(AppResponse::NoResult),
+            },
             Ok(Reply::QueryResult { result: encoded }) if encoded.is_empty() => Some(AppResponse::NoResult),
             Ok(Reply::QueryResult { result: encoded }) => {
                 QueryResponse::decode(encoded).map(AppResponse::Query)

@@ -364,8 +364,13 @@ impl EmbeddedApp {
             Ok(appended) => {
                 let (history, commits) = checkers.history_and_commits();
                 history.check_append(append, &appended, commits)?;
-                let is_result_missing = appended.result.is_err()
-                    && history.expected_result(append.partition, appended.index.0, commits).is_some();
+                let is_result_missing =
+                    appended.offsets.into_iter().zip(appended.results()).any(|(offset, result)| {
+                        result.is_err()
+                            && history
+                                .expected_result(append.partition, appended.index.0, offset, commits)
+                                .is_some()
+                    });
                 ensure(
                     27,
                     !is_result_missing || self.may_omit_result(&appended, append.partition, process),

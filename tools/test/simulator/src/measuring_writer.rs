@@ -110,9 +110,9 @@ impl MeasuringWriter {
             self.measurement.latency_max = self.measurement.latency_max.max(now.since(sent_at));
             match finished.result {
                 _ if !checkers.checks_client_responses() => {}
-                Ok(Reply::Appended { offsets, position, result }) => {
+                Ok(Reply::Appended { offsets, position, results }) => {
                     let (history, commits) = checkers.history_and_commits();
-                    history.check_append(&append, &Appended::new(offsets, position, result), commits)?;
+                    history.check_append(&append, &Appended::new(offsets, position, results), commits)?;
                 }
                 Ok(reply) => return violated(17, format!("{append:?} was answered with {reply:?}")),
                 Err(error) => {

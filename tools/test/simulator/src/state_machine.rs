@@ -1,5 +1,5 @@
 //! The state machine of every simulated replica. It records the entries that it applies in a journal for the checkers.
-//! Its state is a running hash over all applied records: snapshots contain this hash, and the result of each entry is
+//! Its state is a running hash over all applied records: snapshots contain this hash, and the result of each record is
 //! derived from it.
 //!
 //! A state machine keeps its state in memory or on disk, and runs on the shard's thread or on an apply thread. State on
@@ -11,8 +11,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tidelog::state_machine::{Applied, Entry, MachineError, Result, Results, Snapshot, StateMachine, Stored};
 use tidelog_sim::Random;
-use tidelog_types::PartitionId;
 use tidelog_types::limits::RESULT_BYTES_MAX;
+use tidelog_types::{Offset, PartitionId};
 
 /// The kinds of state machines in a cluster, and the faults that they suffer.
 #[derive(Clone, Copy, Debug, Default)]
@@ -74,9 +74,10 @@ pub(crate) fn contains_state(file: &[u8]) -> bool {
     file.windows(STATE_TAG.len()).any(|bytes| bytes == STATE_TAG)
 }
 
-/// Writes the result of the entry that produced `hash`, which identifies that entry. Some results are empty, have the
+/// Writes the result of the record at `offset`, whose entry has produced `entry_hash`. Some results are empty, have the
 /// maximum length, or exceed it.
-pub(crate) fn write_result(hash: u32, out: &mut Vec<u8>) {
+pub(crate) fn write_result(entry_hash: u32, offset: Offset, out: &mut Vec<u8>) {
+    let hash = extend_hash(entry_hash, offset.0 as u32);
     let len = match hash % 256 {
         0..=7 => 0,
         8 => RESULT_BYTES_MAX,
@@ -353,7 +354,7 @@ impl StateMachine for RecordingStateMachine {
             return Err(MachineError::Rebuild("as drawn".into()));
         }
         for entry in batch {
-            for (offset, record) in entry.offsets.into_iter().zip(entry.records()) {
+            for (offset, record) in entry.records_with_offsets() {
                 let payload_crc = crc32c::crc32c(record);
                 state = StateMachineState {
                     at: Some(entry.applied()),
@@ -369,9 +370,11 @@ impl StateMachine for RecordingStateMachine {
                     kind: StateMachineStepKind::Applied,
                 });
             }
-            result.clear();
-            write_result(state.hash, &mut result);
-            results.set(entry, &result);
+            for offset in entry.offsets {
+                result.clear();
+                write_result(state.hash, offset, &mut result);
+                results.set(offset, &result);
+            }
         }
         drop(journal);
         self.is_from_log = true;

@@ -85,7 +85,7 @@ impl<S: Subject> StateMachine for CheckedMachine<S> {
     fn apply(&mut self, batch: &[Entry<'_>], results: &mut Results) -> Result<()> {
         self.call("apply", |machine| machine.apply(batch, results))?;
         let mut checker = lock(&self.shared.checker);
-        batch.iter().for_each(|entry| checker.check_entry(self.node, entry, results.get(entry.index)));
+        batch.iter().for_each(|entry| checker.check_entry(self.node, entry, results));
         drop(checker);
         let end = batch.last().map_or(0, |last| last.offsets.end.0);
         self.check_state(end, ("has applied a batch", DETERMINISM_ADVICE));

@@ -1,4 +1,4 @@
-//! [`Checker`] verifies that all replicas agree on their states, and on the results of their entries.
+//! [`Checker`] verifies that all replicas agree on their states, and on the results of their records.
 //!
 //! A state is identified by the number of records that it reflects. The first state reported for a given number is the
 //! reference, and every later one must equal it, whether it was reached by applying entries, installing a snapshot or
@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry as MapEntry;
 use tidelog::NodeId;
-use tidelog::state_machine::Entry;
+use tidelog::state_machine::{Entry, Results};
 
 /// The node ids under which the two shadow replicas report their states. They run outside the cluster: the *twin*
 /// applies one entry at a time, and the *copy* installs snapshots and opens crash images (see the module `shadows`).
@@ -21,7 +21,7 @@ pub(crate) const DETERMINISM_ADVICE: &str = "`apply` must depend only on the ent
 /// Records and cross-checks everything that the state machines report during one run.
 #[derive(Default)]
 pub(crate) struct Checker {
-    /// The committed records, each with the result of its entry and the replica that applied it first.
+    /// The committed records, each with its result and the replica that applied it first.
     pub(crate) records: Vec<(Vec<u8>, Option<Vec<u8>>, ReplicaName)>,
     /// The reference state for each record count: the first description that was reported, and the replica that
     /// reported it.
@@ -100,11 +100,12 @@ impl Checker {
         }
     }
 
-    /// Stores the records of an entry and its result if no replica has applied it yet, and otherwise compares them with
-    /// the stored ones.
-    pub(crate) fn check_entry(&mut self, node: NodeId, entry: &Entry<'_>, result: Option<&[u8]>) {
+    /// Stores the records of an entry and their results if no replica has applied it yet, and otherwise compares them
+    /// with the stored ones.
+    pub(crate) fn check_entry(&mut self, node: NodeId, entry: &Entry<'_>, results: &Results) {
         let replica = ReplicaName(node);
-        for (offset, record) in entry.offsets.into_iter().zip(entry.records()) {
+        for (offset, record) in entry.records_with_offsets() {
+            let result = results.get(offset);
             match self.records.get(offset.0 as usize) {
                 None => self.records.push((record.to_vec(), result.map(<[u8]>::to_vec), replica)),
                 Some((expected, ..)) if expected != record => self.report_violation(format!("the log has two records at offset {offset}")),

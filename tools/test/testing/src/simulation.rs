@@ -465,13 +465,12 @@ impl<'a, S: Subject> Run<'a, S> {
     fn check_final_state(self) -> CheckResult {
         let checker = std::mem::take(&mut *lock(&self.shared.checker));
         let acknowledged = self.acknowledged.iter().flat_map(|(records, appended)| {
-            records.iter().zip(appended.offsets).map(move |record_and_offset| (record_and_offset, appended))
+            records.iter().zip(appended.offsets).zip(appended.results()).map(move |record| (record, appended))
         });
-        for ((record, offset), appended) in acknowledged {
+        for (((record, offset), acked_result), appended) in acknowledged {
             let logged = checker.records.get(offset.0 as usize);
             let result_matches = |result: &Option<Vec<u8>>| {
-                appended
-                    .result
+                acked_result
                     .as_deref()
                     .ok()
                     .is_none_or(|acked_result| Some(acked_result) == result.as_deref())

@@ -1,7 +1,8 @@
 //! The state machine of a replica, and the responses to appends.
 //!
 //! On a partition with a state machine, an append is acknowledged when its entry has been applied on this node, and the
-//! response carries the entry's result. Without a state machine, it is acknowledged when its entry is committed.
+//! response carries the results of its records. Without a state machine, it is acknowledged when its entry is
+//! committed.
 //!
 //! If an entry is committed but will not be applied while the client waits, the append is acknowledged without a
 //! result. That happens if the entry was applied before a retry arrived, if it or an earlier entry is corrupt on this
@@ -13,12 +14,14 @@ use super::core_machine::CoreMachine;
 use super::halt::CoreHalt;
 use super::machine::Machine;
 use super::machine_slot::GuardedMachine;
-use super::waiters::{Waiter, WaitingList};
+use super::waiters::{AwaitedEntry, Waiter, WaitingList};
 use crate::mailbox::inbox::RETRY_AFTER;
 use crate::mailbox::lifecycle::panic_message;
 use crate::mailbox::watermarks::Watermarks;
 use crate::model::state_machine::{MachineError, Results, StateMachine};
-use crate::request::{InvalidReason, NoResult, Reply, RequestError, Response, UnavailableReason};
+use crate::request::{
+    InvalidReason, NoResult, RecordResults, Reply, RequestError, Response, UnavailableReason,
+};
 use crate::services::CallHandle;
 use bytes::Bytes;
 use std::any::Any;
@@ -65,7 +68,7 @@ pub(crate) trait ApplierHost {
     fn precise_now(&self) -> Monotonic;
 
     /// Responds to a request whose entry is committed.
-    fn acknowledge(&mut self, position: Position, waiter: Waiter, result: Result<Bytes, NoResult>);
+    fn acknowledge(&mut self, position: Position, waiter: Waiter, results: RecordResults);
 
     /// Responds that the outcome of a request is unknown.
     fn respond_unknown(&mut self, waiter: Waiter);
@@ -273,28 +276,19 @@ impl Applier {
         };
         if self.machine.is_none() && !replica.environment().is_log_only {
             self.waiting.take_up_to(last_to_acknowledge, |position, waiter| {
-                host.acknowledge(position, waiter, Err(NoResult::NoStateMachine))
+                host.acknowledge(position, waiter, RecordResults::missing(NoResult::NoStateMachine))
             });
         } else {
             self.acknowledge_from_cache(last_to_acknowledge, NoResult::NotApplied, host);
         }
     }
 
-    /// Acknowledges the requests up to `last` with their cached results. Without a state machine, the result is
-    /// `fallback`.
+    /// Acknowledges the requests up to `last` with their cached results. Without a state machine, they are missing
+    /// for the reason `fallback`.
     fn acknowledge_from_cache(&mut self, last: Index, fallback: NoResult, host: &mut impl ApplierHost) {
-        let result = |position| {
-            self.machine.as_ref().map_or(Err(fallback), |hosted| hosted.machine.cached_result(position))
-        };
         self.waiting.take_up_to(last, |position, waiter| {
-            // The leader packs several appends into one entry only if it knows of no state machine, so they have no
-            // individual results.
-            let result = if waiter.reply_to.request_count() > 1 {
-                Err(NoResult::NoStateMachine)
-            } else {
-                result(position)
-            };
-            host.acknowledge(position, waiter, result);
+            let cached = self.machine.as_ref().map(|hosted| hosted.machine.cached_results(position));
+            host.acknowledge(position, waiter, cached.unwrap_or(RecordResults::missing(fallback)));
         });
     }
 
@@ -307,18 +301,20 @@ impl Applier {
         self.waiting.abandon(|waiter| host.respond_unknown(waiter));
     }
 
-    /// Acknowledges the requests for the entries up to `last`. A result that is not in `results` comes from the cache.
+    /// Acknowledges the requests for the entries up to `last`. Results that are not in `results` come from the cache.
     fn acknowledge_applied(&mut self, last: Index, results: &Results, host: &mut impl ApplierHost) {
         let Some(hosted) = &mut self.machine else { return };
         // The batch may have begun before the WAL was reopened, in which case the reopened log may not know yet that
         // its entries are committed.
         self.waiting.take_up_to(last.min(self.waiting.committed_index()), |position, waiter| {
-            let index = position.index;
-            let result = results.get(index).map(Bytes::copy_from_slice).ok_or(NoResult::TooLarge);
+            let new_results = match waiter.kind {
+                AwaitedEntry::Append(offsets) => results.encode(offsets),
+                AwaitedEntry::Session(_) | AwaitedEntry::Members => None,
+            };
             host.acknowledge(
                 position,
                 waiter,
-                if results.contains(index) { result } else { hosted.machine.cached_result(position) },
+                new_results.unwrap_or_else(|| hosted.machine.cached_results(position)),
             );
         });
     }
@@ -520,7 +516,6 @@ mod tests {
     use super::*;
     use crate::mailbox::reply_to::ReplyTo;
     use crate::model::state_machine::{Applied, Entry, Result, Snapshot};
-    use crate::replica::apply::AwaitedEntry;
     use crate::replica::testing::{ID, entry_range, follower};
     use crate::services::ApplyThreads;
     use tidelog_types::Generation;
@@ -531,7 +526,7 @@ mod tests {
     impl StateMachine for FailsAt {
         fn apply(&mut self, batch: &[Entry<'_>], results: &mut Results) -> Result<()> {
             let [entry] = batch else { unreachable!("a batch on the shard has one entry") };
-            results.set(entry, [entry.index.0 as u8]);
+            results.set(entry.offsets.start, [entry.index.0 as u8]);
             if entry.index.0 == self.0 { Err(MachineError::StopNode("as planned".into())) } else { Ok(()) }
         }
 
@@ -566,13 +561,8 @@ mod tests {
             Monotonic(HOST_TIME)
         }
 
-        fn acknowledge(
-            &mut self,
-            position: Position,
-            _: Waiter,
-            result: std::result::Result<Bytes, NoResult>,
-        ) {
-            self.results.push((position.index.0, result.ok().map(|result| result[0])));
+        fn acknowledge(&mut self, position: Position, _: Waiter, results: RecordResults) {
+            self.results.push((position.index.0, results.last().ok().map(|result| result[0])));
         }
 
         fn record_apply_time(&mut self, _: Duration) {}
@@ -594,7 +584,7 @@ mod tests {
         for index in 1..=4 {
             let waiter = Waiter {
                 reply_to: ReplyTo::Node,
-                kind: AwaitedEntry::Append(Default::default()),
+                kind: AwaitedEntry::Append(crate::replica::testing::header(index).offsets()),
                 request_count: 1,
                 since: Monotonic(0),
             };

@@ -118,8 +118,10 @@ impl CoreMachine {
 impl StateMachine for CoreMachine {
     fn apply(&mut self, batch: &[Entry<'_>], results: &mut Results) -> Result<()> {
         for entry in batch {
-            entry.records().try_for_each(|command| self.apply_command(entry.applied().position, command))?;
-            results.set(entry, &self.result);
+            for (offset, command) in entry.records_with_offsets() {
+                self.apply_command(entry.applied().position, command)?;
+                results.set(offset, &self.result);
+            }
         }
         Ok(())
     }

@@ -10,9 +10,8 @@ use super::machine::Machine;
 use super::waiters::Waiter;
 use crate::model::state_machine::Results;
 use crate::replica::ports::{Clients, LogReader, Outbox};
-use crate::request::{NoResult, RequestError};
+use crate::request::{RecordResults, RequestError};
 use crate::services::ReadPurpose;
-use bytes::Bytes;
 use std::mem::take;
 use std::time::Duration;
 use tidelog_consensus::Replica;
@@ -139,7 +138,7 @@ pub(crate) struct ApplyPorts<'a> {
     pub(crate) log: LogReader<'a>,
     pub(crate) clients: Clients<'a>,
     pub(crate) budget: &'a mut ApplyBudget,
-    /// The buffer for the result of an entry that is applied on the shard.
+    /// The buffer for the results of an entry that is applied on the shard.
     pub(crate) results: &'a mut Results,
     pub(crate) outbox: &'a mut Outbox,
 }
@@ -150,9 +149,9 @@ impl ApplierHost for ApplyPorts<'_> {
     }
 
     #[inline(always)] // the callers know whether there is a result
-    fn acknowledge(&mut self, position: Position, waiter: Waiter, result: Result<Bytes, NoResult>) {
+    fn acknowledge(&mut self, position: Position, waiter: Waiter, results: RecordResults) {
         self.clients.record_ack(self.now, self.log.wal().last_write_duration(), &waiter.reply_to);
-        waiter.acknowledge(position, result, &mut self.clients);
+        waiter.acknowledge(position, results, &mut self.clients);
     }
 
     fn respond_unknown(&mut self, waiter: Waiter) {

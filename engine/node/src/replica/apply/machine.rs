@@ -25,14 +25,15 @@ use crate::model::snapshot_format::SnapshotHeader;
 use crate::model::state_machine::{
     Applied, Entry, MachineError, Result, Results, Snapshot, StateMachine, Stored,
 };
-use crate::request::NoResult;
+use crate::request::{NoResult, RecordResults};
 use crate::services::{CALL_STUCK_AFTER, CallHandle, Lane};
 use std::any::Any;
 use std::path::PathBuf;
 use std::time::Duration;
 use tidelog_consensus::{Fitness, ImportedState, Lineage, Replica};
 use tidelog_types::{
-    Index, Monotonic, Offset, OffsetAndEpoch, PartitionId, Position, RecordHeader, RecordKind, record,
+    Index, Monotonic, Offset, OffsetAndEpoch, Offsets, PartitionId, Position, RecordHeader, RecordKind,
+    record,
 };
 use tidelog_wal::RecordRange;
 
@@ -220,10 +221,10 @@ impl Machine {
         self.is_on_disk == Some(true)
     }
 
-    /// Looks up the cached result of an entry that is not part of the last batch.
-    pub(super) fn cached_result(&self, entry: Position) -> std::result::Result<bytes::Bytes, NoResult> {
+    /// Looks up the cached results of an entry that is not part of the last batch.
+    pub(super) fn cached_results(&self, entry: Position) -> RecordResults {
         if entry.index > self.applied {
-            Err(NoResult::NotApplied)
+            RecordResults::missing(NoResult::NotApplied)
         } else {
             self.slot.lane().results().get(self.partition, entry)
         }
@@ -774,20 +775,20 @@ impl Machine {
                 batch.extend((header.kind == RecordKind::Data).then(|| Entry::new(&header, payload)));
                 end = header.offsets().end;
             }
-            results.reset(range.first, range.last);
+            results.reset(Offsets { start: batch.first().map_or(end, |first| first.offsets.start), end });
             batch.iter().try_for_each(Entry::check_format)?;
             guarded.apply(&batch, &mut results)?;
             batch
                 .iter()
                 .filter(|entry| entry.session.is_some())
-                .for_each(|entry| cache_result(&lane, entry, &results));
+                .for_each(|entry| cache_results(&lane, entry, &results));
             Ok((end, results))
         });
         self.call = Some(MachineCall::Apply { last, unverified: None, bytes, started_at: now, task });
     }
 
     /// Applies the next entry on the shard. Returns whether further entries may follow. Afterwards, `results` has the
-    /// entry's result if it was applied, and is empty otherwise.
+    /// entry's results if it was applied, and is empty otherwise.
     pub(super) fn apply_on_shard(
         &mut self,
         (header, payload): (&RecordHeader, &[u8]),
@@ -796,18 +797,17 @@ impl Machine {
     ) -> bool {
         let index = header.index;
         if self.halt.is_some() && !self.resumes_at(header, payload) {
-            // The range of indexes is empty, so the entry has no result.
-            results.reset(index, index.prev());
+            results.reset(Offsets::default());
             return true;
         }
         assert!(index == self.applied.next(), "entries must be applied without gaps (invariant 5)");
-        results.reset(index, index);
+        results.reset(header.offsets());
         let machine = self.slot.on_shard_mut().expect("the state machine is on the shard");
         if header.kind == RecordKind::Data
             && let entry = Entry::new(header, payload)
             && let Err(error) = entry.check_format().and_then(|()| machine.apply(&[entry], results))
         {
-            results.reset(index, index.prev());
+            results.reset(Offsets::default());
             match self.partition {
                 PartitionId::CORE => {
                     self.halt = Some(Box::new(CoreHalt::begin(index, error.to_string(), now)))
@@ -817,7 +817,7 @@ impl Machine {
             return self.halt.is_some();
         }
         if header.kind == RecordKind::Data && header.session().is_some() {
-            cache_result(self.slot.lane(), &Entry::new(header, payload), results);
+            cache_results(self.slot.lane(), &Entry::new(header, payload), results);
         }
         (self.applied, self.end_offset, self.deferred_since) = (index, header.offsets().end, None);
         self.bytes_since_snapshot += header.record_bytes() as u64;
@@ -928,10 +928,11 @@ impl Machine {
     }
 }
 
-/// Caches the result of an entry, so that a retry of its append can get the same result.
-fn cache_result(lane: &Lane, entry: &Entry<'_>, results: &Results) {
+/// Caches the results of an entry, so that a retry of its append can get the same ones.
+fn cache_results(lane: &Lane, entry: &Entry<'_>, results: &Results) {
     let Applied { partition, position, .. } = entry.applied();
-    lane.results().insert(partition, position, results.get(position.index));
+    let results = results.encode(entry.offsets).expect("the entry belongs to the batch");
+    lane.results().insert(partition, position, results);
 }
 
 fn install(

@@ -16,7 +16,7 @@ pub(crate) struct MachineView<'a> {
 }
 
 impl<'a> MachineView<'a> {
-    /// Whether a state machine produces a result for each entry, on this node or on another.
+    /// Whether a state machine applies the entries, on this node or on another.
     #[inline]
     pub(crate) fn runs_on_any_node(self) -> bool {
         self.applier.machine().is_some() || self.replica.environment().is_log_only

@@ -3,8 +3,7 @@
 
 use crate::mailbox::reply_to::ReplyTo;
 use crate::replica::ports::Clients;
-use crate::request::{AdminReply, NoResult, Reply};
-use bytes::Bytes;
+use crate::request::{AdminReply, Appended, RecordResults, Reply};
 use std::collections::{BTreeMap, VecDeque};
 use tidelog_types::memory::LazyBox;
 use tidelog_types::{Generation, Index, Monotonic, Offsets, Position, SessionId};
@@ -35,17 +34,11 @@ impl Waiter {
 
     /// Responds to the request, whose entry is committed at `position`.
     #[inline(always)] // the callers know whether there is a result
-    pub(crate) fn acknowledge(
-        self,
-        position: Position,
-        result: Result<Bytes, NoResult>,
-        clients: &mut Clients<'_>,
-    ) {
+    pub(crate) fn acknowledge(self, position: Position, results: RecordResults, clients: &mut Clients<'_>) {
         let reply = match self.kind {
-            AwaitedEntry::Append(offsets) if matches!(result, Err(NoResult::NoStateMachine)) => {
-                return clients.acknowledge_appends(self.reply_to, offsets, position);
+            AwaitedEntry::Append(offsets) => {
+                return clients.acknowledge_appends(self.reply_to, Appended::new(offsets, position, results));
             }
-            AwaitedEntry::Append(offsets) => Reply::Appended { offsets, position, result },
             AwaitedEntry::Session(session) => Reply::SessionOpened { session, position },
             AwaitedEntry::Members => Reply::Admin(AdminReply::Reconfigured { position }),
         };

@@ -3,10 +3,10 @@
 use crate::mailbox::reply_to::ReplyTo;
 use crate::model::address_book::AddressBook;
 use crate::model::transport::{ClientTransport, Work};
-use crate::request::{NoResult, Reply, RequestError, Response};
+use crate::request::{Appended, Reply, RequestError, Response};
 use crate::services::{BatchDelay, PendingRead};
 use std::time::Duration;
-use tidelog_types::{Monotonic, NodeId, Offsets, PartitionId, Position};
+use tidelog_types::{Monotonic, NodeId, PartitionId};
 
 /// Delivers responses. It also tells the [`BatchDelay`] when writers arrive and leave, because group commit waits for
 /// writers that are likely to append again.
@@ -42,17 +42,15 @@ impl<'a> Clients<'a> {
         self.respond(read.reply_to, response);
     }
 
-    /// Acknowledges the appends of a partition without a state machine. `reply_to` may stand for several appends from
-    /// this process, each of which gets its own part of `offsets`.
+    /// Acknowledges appends. `reply_to` may stand for several appends from this process, each of which gets its own
+    /// part of the offsets and the results.
     #[inline]
-    pub(crate) fn acknowledge_appends(&mut self, reply_to: ReplyTo, offsets: Offsets, position: Position) {
+    pub(crate) fn acknowledge_appends(&mut self, reply_to: ReplyTo, appended: Appended) {
         if let ReplyTo::Local(responder) = reply_to {
-            return responder.acknowledge_each(offsets, position, self.batch_delay.wakers());
+            return responder.acknowledge_each(appended, self.batch_delay.wakers());
         }
-        self.respond(
-            reply_to,
-            Ok(Reply::Appended { offsets, position, result: Err(NoResult::NoStateMachine) }),
-        );
+        let Appended { offsets, position, .. } = appended;
+        self.respond(reply_to, Ok(Reply::Appended { offsets, position, results: appended.into_results() }));
     }
 
     /// Records that a writer has begun to wait for a new entry.

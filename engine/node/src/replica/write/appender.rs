@@ -55,7 +55,8 @@ impl Appender<'_> {
     /// *packed* into a single entry.
     #[inline]
     pub(crate) fn append(mut self, queue: &mut [QueuedRequest]) -> AppendBatch {
-        // A state machine produces one result for each entry, so its appends cannot share an entry.
+        // An entry is applied in one call, which could take too long for a pack of commands. Only a `Writer` packs
+        // them, because it learns how long they take.
         let may_pack = !MachineView { replica: self.replica, applier: self.applier }.runs_on_any_node();
         let mut proposer =
             self.replica.propose_batch(self.clock, self.effects).expect("only a leader proposes appends");

@@ -42,7 +42,8 @@ fn entry_committed_before_wal_failure_is_acknowledged_without_result() {
         // The result of an entry is the number of entries applied so far, and three entries precede these appends.
         for (number, pending) in (4..).zip(appends) {
             match pending.wait() {
-                Ok(Reply::Appended { position, result, .. }) => {
+                Ok(Reply::Appended { position, results, .. }) => {
+                    let result = results.last();
                     let expected_result = (number as u64).to_le_bytes();
                     let expected = (number <= applied_count).then_some(&expected_result[..]);
                     assert_eq!(

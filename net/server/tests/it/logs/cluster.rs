@@ -213,11 +213,13 @@ impl Cluster {
     pub(crate) fn execute_all(&mut self, commands: &[Command]) -> Vec<Result<LogInfo, LogRejection>> {
         let results = self.request_all(commands.iter().map(ClientRequest::command));
         let outcome = |(result, command): (_, &Command)| match result {
-            Ok(Reply::Appended { result: Ok(result), .. }) => match Outcome::decode(&result) {
-                Some(Outcome::Log(log)) => Ok(log.info),
-                Some(Outcome::LogRejected(rejection)) => Err(rejection),
-                other => panic!("unexpected outcome of a log command: {other:?}"),
-            },
+            Ok(Reply::Appended { results, .. }) if let Ok(result) = results.last() => {
+                match Outcome::decode(&result) {
+                    Some(Outcome::Log(log)) => Ok(log.info),
+                    Some(Outcome::LogRejected(rejection)) => Err(rejection),
+                    other => panic!("unexpected outcome of a log command: {other:?}"),
+                }
+            }
             Err(Error::Unknown { .. }) => self.execute(command.clone()),
             other => panic!("unexpected response to a log command: {other:?}"),
         };

@@ -340,11 +340,13 @@ fn idle_watch_ignores_unrelated_changes_then_reports_progress() {
     });
     // The first watch continues at version 1102, after the 1,101 puts. Only the second has a change, which may have
     // overtaken puts that were rejected as busy and retried.
-    let Some(Ok(Reply::Appended { result: Ok(outcome), .. })) = responses.last() else {
+    let Some(Ok(Reply::Appended { results, .. })) = responses.last() else {
         panic!("the last put has failed")
     };
-    let Some(tidelog_metadata::Outcome::Done { version }) = tidelog_metadata::Outcome::decode(outcome) else {
-        panic!("{outcome:?}")
+    let Some(tidelog_metadata::Outcome::Done { version }) =
+        tidelog_metadata::Outcome::decode(&results.last().unwrap())
+    else {
+        panic!("{results:?}")
     };
     assert_eq!((progress[0], progress[1].0), ((0, 1102), 1));
     assert!((version + 1..=1102).contains(&progress[1].1), "{progress:?} after version {version}");

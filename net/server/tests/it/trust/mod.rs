@@ -103,10 +103,10 @@ fn secured(tls: Tls) -> Security {
 impl Cluster {
     /// Sends a command to the consistent core as the active client.
     fn command(&mut self, command: &Command) -> Result<Outcome, Error> {
-        let Reply::Appended { result, .. } = self.request(ClientRequest::command(command))? else {
+        let Reply::Appended { results, .. } = self.request(ClientRequest::command(command))? else {
             panic!("expected the reply to a command")
         };
-        Ok(Outcome::decode(&result.unwrap()).unwrap())
+        Ok(Outcome::decode(&results.last().unwrap()).unwrap())
     }
 
     /// Changes an account as the admin, and waits until all running nodes have applied the change.

@@ -7,7 +7,7 @@
 //!   position reflects the entry at that position.
 //! - Any other read reflects every entry that was acknowledged longer ago than its staleness bound, measured in true
 //!   (simulator) time.
-//! - The result returned for an append is the state machine's result for that append's own entry.
+//! - The result returned for a record is the state machine's result for that very record.
 
 use super::commit::Commits;
 use super::content::CommittedEntry;
@@ -19,8 +19,8 @@ use crate::wal_reader::{self, Record, kind};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::time::Duration;
-use tidelog::Appended;
 use tidelog::internal::request::{Bounds, Page, Records, Start};
+use tidelog::{Appended, NoResult};
 use tidelog_types::limits::RESULT_BYTES_MAX;
 use tidelog_types::{AppendOptions, Fence, Offset, OffsetAndEpoch, Offsets, RecoveryEpoch, ResourceId};
 
@@ -115,9 +115,9 @@ pub(crate) struct Outcomes {
     pub(crate) unknown: u64,
     pub(crate) rejected: u64,
     pub(crate) reads: u64,
-    /// Appends that were acknowledged with a result.
+    /// Records that were acknowledged with a result.
     pub(crate) results: u64,
-    /// Appends that were acknowledged without a result, although the state machine returned one that is small enough to
+    /// Records that were acknowledged without a result, although the state machine returned one that is small enough to
     /// send.
     pub(crate) without_result: u64,
 }
@@ -135,11 +135,6 @@ struct Loss {
 pub(crate) struct HistoryChecker {
     /// Whether partitions have state machines.
     has_state_machines: bool,
-    /// The lowest ID of the log-only nodes, which run no state machine even if partitions have one.
-    log_only_from: Option<u64>,
-    /// The partitions and generations that log-only nodes have led. Such a leader packs several appends into one entry
-    /// until it learns that another replica has a state machine.
-    led_by_log_only: BTreeSet<(u64, u64)>,
     /// The partitions and high-water marks at which a replica did not know where its log ends, because the header of
     /// that entry was corrupt.
     hidden_ends: BTreeSet<(u64, u64)>,
@@ -163,19 +158,9 @@ pub(crate) struct HistoryChecker {
 }
 
 impl HistoryChecker {
-    pub(crate) fn new(
-        has_state_machines: bool,
-        log_only_from: Option<u64>,
-        excess_drift_ppm: Option<u64>,
-    ) -> HistoryChecker {
+    pub(crate) fn new(has_state_machines: bool, excess_drift_ppm: Option<u64>) -> HistoryChecker {
         let drift_ppm = excess_drift_ppm.unwrap_or(DRIFT_PPM);
-        HistoryChecker { has_state_machines, log_only_from, drift_ppm, ..HistoryChecker::default() }
-    }
-
-    pub(crate) fn record_leader(&mut self, node: u64, partition: u64, generation: u64) {
-        if self.log_only_from.is_some_and(|first| node >= first) {
-            self.led_by_log_only.insert((partition, generation));
-        }
+        HistoryChecker { has_state_machines, drift_ppm, ..HistoryChecker::default() }
     }
 
     pub(crate) fn record_hidden_end(&mut self, partition: u64, high_water: u64) {
@@ -284,9 +269,7 @@ impl HistoryChecker {
         let Offsets { start, end } = appended.offsets;
         let entry_end = entry.map_or(0, |entry| entry.end);
         // Only a non-idempotent, unconditional append of one record may share its entry with other appends.
-        let has_state_machine =
-            self.has_state_machines && !self.led_by_log_only.contains(&(*partition, generation));
-        let may_share = !has_state_machine && session.is_none() && expected.is_none() && fence.is_none();
+        let may_share = session.is_none() && expected.is_none() && fence.is_none();
         let is_packed = |entry: &CommittedEntry| {
             let record = start.0.checked_sub(entry.offset).and_then(|i| entry.user_records.get(i as usize));
             let label = record.and_then(|record| record.label).map(|label| (label.append_id, label.parts));
@@ -318,26 +301,29 @@ impl HistoryChecker {
             format!("{}, though {acked_index} was acknowledged before it was submitted", context())
         })?;
         self.advance_acked(*partition, index, generation, entry_end);
-        let expected_result = self.expected_result(*partition, index, commits);
-        match (appended.result.as_ref().ok(), expected_result) {
-            (Some(reported), expected_result) => {
-                self.outcomes.results += 1;
-                ensure(27, expected_result.as_deref() == Some(reported), || {
-                    let summarize = |bytes: &[u8]| (bytes.len(), bytes.get(..4).map(<[u8]>::to_vec));
-                    format!(
-                        "{} with the result {:?}; the result of its entry is {:?} (length and first bytes)",
-                        context(),
-                        summarize(reported),
-                        expected_result.as_deref().map(summarize)
-                    )
-                })
-            }
-            (None, Some(_)) => {
-                self.outcomes.without_result += 1;
-                Ok(())
-            }
-            (None, None) => Ok(()),
+        self.check_results(*partition, appended, commits)
+    }
+
+    /// Checks that each record of a committed append has got its own result, or none.
+    fn check_results(&mut self, partition: u64, appended: &Appended, commits: &Commits) -> CheckResult {
+        for (offset, reported) in appended.offsets.into_iter().zip(appended.results()) {
+            let expected = self.expected_result(partition, appended.index.0, offset, commits);
+            let is_correct = match &reported {
+                Ok(result) => expected.as_deref() == Some(result),
+                Err(reason) => *reason != NoResult::TooLarge || expected.is_none(),
+            };
+            self.outcomes.results += u64::from(reported.is_ok());
+            self.outcomes.without_result += u64::from(reported.is_err() && expected.is_some());
+            ensure(27, is_correct, || {
+                let summarize = |bytes: &[u8]| (bytes.len(), bytes.get(..4).map(<[u8]>::to_vec));
+                format!(
+                    "partition {partition}: the record at offset {offset} got the result {:?} instead of {:?} (length and first bytes)",
+                    reported.as_deref().map(summarize),
+                    expected.as_deref().map(summarize)
+                )
+            })?;
         }
+        Ok(())
     }
 
     /// Advances the highest acknowledged index and end offset, if `index` is higher.
@@ -352,10 +338,11 @@ impl HistoryChecker {
     pub(crate) fn check_writer_batch(
         &mut self,
         append: &AwaitedAppend,
-        offsets: Offsets,
+        appended: &Appended,
         commits: &Commits,
     ) -> CheckResult {
         self.outcomes.acked += 1;
+        let offsets = appended.offsets;
         let AwaitedAppend { partition, append_id, expected, acked_index, submitted_ns, .. } = *append;
         if commits.has_lost_append(partition, &append_id) {
             return Ok(());
@@ -380,7 +367,7 @@ impl HistoryChecker {
         })?;
         self.acked.insert((partition, append_id), (index, entry.generation));
         self.advance_acked(partition, index, entry.generation, entry.end);
-        Ok(())
+        self.check_results(partition, appended, commits)
     }
 
     /// Checks that a log start reported to a reader is backed by a committed trim.
@@ -423,12 +410,18 @@ impl HistoryChecker {
         })
     }
 
-    /// Returns the result that the client which appended a committed entry must get, or `None` if there is no state
+    /// Returns the result that the client which appended a committed record must get, or `None` if there is no state
     /// machine or the result is too large to send.
-    pub(crate) fn expected_result(&self, partition: u64, index: u64, commits: &Commits) -> Option<Vec<u8>> {
+    pub(crate) fn expected_result(
+        &self,
+        partition: u64,
+        index: u64,
+        offset: Offset,
+        commits: &Commits,
+    ) -> Option<Vec<u8>> {
         let entry = commits.get(partition, index).filter(|_| self.has_state_machines)?;
         let mut result = Vec::new();
-        crate::state_machine::write_result(entry.state_hash, &mut result);
+        crate::state_machine::write_result(entry.state_hash, offset, &mut result);
         (result.len() <= RESULT_BYTES_MAX).then_some(result)
     }
 

@@ -189,11 +189,7 @@ impl Checkers {
             ),
             leader_leases: LeaderLeaseChecker::new(profile.lease_drift_ppm),
             commits: Commits::new(profile.replication, &profile.nodes),
-            history: HistoryChecker::new(
-                profile.state_machines,
-                profile.state_machine_profile.log_only_from,
-                profile.extreme_drift_ppm,
-            ),
+            history: HistoryChecker::new(profile.state_machines, profile.extreme_drift_ppm),
             retention: RetentionChecker::default(),
             maps: MapChecker::default(),
             holders: HolderChecker::new(profile.extreme_drift_ppm.is_some()),
@@ -512,9 +508,6 @@ impl Checkers {
                 commits.in_history_of(partition, lost_entry, |commits| {
                     elections.observe(id, run_id, partition, replica, disk, commits)
                 })?;
-                if replica.is_leader() {
-                    history.record_leader(id, partition, replica.generation().0);
-                }
                 if single_node.is_none() {
                     quiescence.observe(world.now(), id, partition, replica)?;
                 }

@@ -84,7 +84,7 @@ pub(super) fn on_response(
 /// Interprets the response to a key operation. Returns `None` if it is not a valid response to such an operation.
 fn decode_outcome(result: &Result<Reply, Error>, is_delete: bool) -> Option<KeyOutcome> {
     let result = match result {
-        Ok(Reply::Appended { result, .. }) => result.as_ref().ok().map(|result| Outcome::decode(result)),
+        Ok(Reply::Appended { results, .. }) => results.last().ok().map(|result| Outcome::decode(&result)),
         Ok(Reply::QueryResult { result: response }) => {
             let QueryResponse::Keys { keys, .. } = QueryResponse::decode(response)? else { return None };
             return match keys.first() {

@@ -153,14 +153,14 @@ async fn check_outcomes(owner: &OwnerState, in_flight: &mut VecDeque<(AwaitedApp
     let mut has_failed = false;
     while let Some((append, outcome)) = in_flight.pop_front() {
         match outcome.await {
-            Ok(Appended { offsets, .. }) => {
+            Ok(appended) => {
                 owner
                     .check(move |checkers| {
                         ensure(44, !has_failed, || {
                             format!("{append:?} succeeded after an earlier batch had failed")
                         })?;
                         let (history, commits) = checkers.history_and_commits();
-                        history.check_writer_batch(&append, offsets, commits)
+                        history.check_writer_batch(&append, &appended, commits)
                     })
                     .await;
                 owner.count_event(OwnerEvent::Written);

@@ -165,7 +165,8 @@ fn random_commands_yield_same_state_after_restart() {
         for round in 0..400 {
             let request = ClientRequest::command(&random_command(&mut random, &leases));
             let reply = s.wait(client.request(request));
-            let Ok(Reply::Appended { result: Ok(result), .. }) = reply else { panic!("{reply:?}") };
+            let Ok(Reply::Appended { results, .. }) = reply else { panic!("{reply:?}") };
+            let result = results.last().unwrap();
             if let tidelog_metadata::Outcome::Granted { lease, .. } =
                 tidelog_metadata::Outcome::decode(&result).unwrap()
             {

@@ -343,7 +343,7 @@ fn state_machine_survives_corruption_of_applied_record() {
             });
             for _ in 0..2 {
                 power_cycle_all(s);
-                assert!(append(s, id, 3).result.is_ok());
+                assert!(append(s, id, 3).result().is_ok());
             }
             trim_past(s, id, &corrupt_append);
         });

@@ -80,7 +80,7 @@ fn wait_until_trimmed(s: &Scenario, node: u64, id: PartitionId) {
 fn assert_has_state(s: &Scenario, node: u64, id: PartitionId) {
     s.wait_until(WAIT_TIMEOUT, "the node leads", || s.current_leader(id) == Some(node));
     let client = s.client();
-    assert!((0..3).any(|_| s.wait(client.append(id)).unwrap().result.is_ok()));
+    assert!((0..3).any(|_| s.wait(client.append(id)).unwrap().result().is_ok()));
 }
 
 /// Restarts `node`, which then runs state machines only if its id is below `first_log_only`.

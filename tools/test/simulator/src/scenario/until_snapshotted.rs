@@ -122,7 +122,7 @@ fn follower_without_snapshot_rebuilds_state_after_leader_is_lost() {
         s.others(old_leader).into_iter().for_each(|node| s.start(node));
         let client = s.client();
         s.leader(id);
-        assert!((0..3).any(|_| s.wait(client.append(id)).unwrap().result.is_ok()));
+        assert!((0..3).any(|_| s.wait(client.append(id)).unwrap().result().is_ok()));
     });
 }
 
@@ -150,6 +150,6 @@ fn replaced_node_recovers_state_of_removed_records() {
         });
         s.make_leader(3, id);
         let client = s.client();
-        assert!((0..3).any(|_| s.wait(client.append(id)).unwrap().result.is_ok()));
+        assert!((0..3).any(|_| s.wait(client.append(id)).unwrap().result().is_ok()));
     });
 }

@@ -79,8 +79,10 @@ impl StateMachine for SumMachine {
         self.retry_if_blocked("apply")?;
         let max_records = if self.bug == Bug::AppliesOnlyFirstRecord { 1 } else { usize::MAX };
         for entry in batch {
-            self.sum += entry.records().take(max_records).flatten().map(|byte| u64::from(*byte)).sum::<u64>();
-            results.set(entry, self.sum.to_string());
+            for (offset, record) in entry.records_with_offsets().take(max_records) {
+                self.sum += record.iter().map(|byte| u64::from(*byte)).sum::<u64>();
+                results.set(offset, self.sum.to_string());
+            }
         }
         self.sum += u64::from(self.bug == Bug::DependsOnBatchSize && batch.len() > 1);
         self.sum += u64::from(self.bug == Bug::DependsOnNode && self.path.ends_with("node-2/sum"));
@@ -297,28 +299,36 @@ fn writer_receives_every_result_across_failovers() {
         let mut cluster = sum_cluster(root.path(), 3, 7);
         let log = cluster.client().partition_by_id(PARTITION);
         let writer = cluster.run(log.writer_with(options)).unwrap();
+        let send_records = || Vec::from_iter((0..500).map(|_| writer.try_send(vec![1]).unwrap()));
+        let mut sum = 0;
         for round in 0..4 {
             // Block `apply` on the leader, so that it commits entries that only its followers apply.
             let leader = cluster.leader(PARTITION);
             let block_marker = root.path().join(format!("{leader}.apply"));
             std::fs::write(&block_marker, "").unwrap();
-            let sends = Vec::from_iter((0..500).map(|_| writer.try_send(vec![1]).unwrap()));
+            let sends = send_records();
             cluster.run_for(Duration::from_millis(200));
-            let committed_in_round = cluster.run(log.describe()).unwrap().bounds.end.0 - 500 * round;
-            // Without results, the writer stops at its limit of entries in flight. The limit is 8 at first, and 256
-            // once the writer knows that the log has a state machine.
-            assert_eq!(committed_in_round, if round == 0 { 8 } else { 256 });
+            let committed = cluster.run(log.describe()).unwrap().bounds.end.0 - sum;
+            // Without results, the writer stops at its limit of entries in flight. The entries are larger
+            // once it has seen that the state machine keeps up.
+            assert!(if round == 0 { committed == 8 } else { committed > 8 }, "{committed}");
             if round % 2 == 0 {
                 cluster.kill(leader)
             } else {
                 _ = cluster.run(log.transfer_leadership(None)).unwrap()
             }
-            for (sum, send) in (500 * round + 1..).zip(sends) {
-                assert_eq!(cluster.run(send).unwrap().result, Ok(sum.to_string().into()));
+            for send in sends {
+                sum += 1;
+                assert_eq!(cluster.run(send).unwrap().result(), Ok(sum.to_string().into()));
             }
             std::fs::remove_file(block_marker).unwrap();
             cluster.start(leader);
             cluster.run_for(Duration::from_secs(3));
+            // The delay has shrunk the entries. These prompt results let them grow again.
+            for send in send_records() {
+                sum += 1;
+                assert_eq!(cluster.run(send).unwrap().result(), Ok(sum.to_string().into()));
+            }
         }
     }
 }

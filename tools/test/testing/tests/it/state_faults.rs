@@ -186,7 +186,7 @@ fn leader_with_stalled_state_machine_transfers_leadership() {
     let new_leader = cluster.leader(PARTITION);
     assert_ne!(new_leader, old_leader);
     assert_eq!(
-        (cluster.run(append).unwrap().result, sum_on(&mut cluster, new_leader.0)),
+        (cluster.run(append).unwrap().result(), sum_on(&mut cluster, new_leader.0)),
         (Err(tidelog::NoResult::NotApplied), "2".into())
     );
 }

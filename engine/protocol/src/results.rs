@@ -1,0 +1,211 @@
+//! The results that a state machine has returned for the records of an append.
+//!
+//! They have one encoding, which a node's cache, its response and the caller's futures share. Each record has a
+//! little-endian `u16`, which is either the length of the result that follows or the complement of a [`NoResult`] code.
+
+use bytes::Bytes;
+use tidelog_types::limits::{RECORDS_MAX, RESULT_BYTES_MAX, RESULTS_BYTES_MAX};
+
+const PREFIX_BYTES: usize = size_of::<u16>();
+/// The maximum size of the encoded results of one entry.
+pub(crate) const ENCODED_BYTES_MAX: usize = RESULTS_BYTES_MAX + RECORDS_MAX as usize * PREFIX_BYTES;
+
+const _: () =
+    assert!(RESULT_BYTES_MAX + NoResult::ALL.len() <= u16::MAX as usize, "no length looks like a code");
+
+/// The reason why an appended record has no result. **The record is in the log**, and every replica applies it once.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum NoResult {
+    /// The partition has no state machine.
+    #[error("the record is in the log, but has no result: the partition has no state machine")]
+    NoStateMachine = 0,
+    /// The result is larger than 32 KiB.
+    #[error("the record was applied, but its result exceeds 32 KiB: fetch it in smaller parts with queries")]
+    TooLarge = 1,
+    /// The leader could not apply the record because it was deposed or its state machine has stopped. A retry in the
+    /// same session may return the result; a `Writer` has already tried that.
+    #[error("the record is in the log, but its leader could not apply it: query the state for its effect")]
+    NotApplied = 2,
+    /// The client's unread responses use up its share of the node's memory, in which case a retry in the same session
+    /// may return the result. Or the results from one call of the state machine exceed 32 MiB.
+    #[error(
+        "the record was applied, but the node had no memory for its result: reduce the number of records in flight"
+    )]
+    NoMemory = 3,
+    /// The request is a retry, and the leader no longer has the result. Each shard caches the newest 16 MiB of results
+    /// in memory. After a restart, the cache only holds the results of entries that the shard has applied again.
+    #[error(
+        "the record was applied earlier, and its result is no longer cached: query the state for its effect"
+    )]
+    Evicted = 4,
+}
+
+impl NoResult {
+    /// All variants, in the order of their wire codes.
+    pub(crate) const ALL: [NoResult; 5] = [
+        NoResult::NoStateMachine,
+        NoResult::TooLarge,
+        NoResult::NotApplied,
+        NoResult::NoMemory,
+        NoResult::Evicted,
+    ];
+}
+
+/// The results of consecutive records, or the one reason why none of them has a result.
+///
+/// # Examples
+/// ```
+/// use tidelog_protocol::{NoResult, RecordResults};
+/// let mut results = RecordResults::from_iter([Ok(&b"first"[..]), Err(NoResult::TooLarge)]);
+/// assert_eq!(results.take_first(1).last()?, "first");
+/// assert_eq!(results.last(), Err(NoResult::TooLarge));
+/// # Ok::<(), NoResult>(())
+/// ```
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct RecordResults(Result<Bytes, NoResult>);
+
+impl RecordResults {
+    /// Returns the results of any number of records that have no result for this reason.
+    #[inline]
+    pub const fn missing(reason: NoResult) -> RecordResults {
+        RecordResults(Err(reason))
+    }
+
+    /// Validates the encoded results of `count` records.
+    pub(crate) fn decode(encoded: &[u8], count: u32) -> Option<RecordResults> {
+        let end = (0..count).try_fold(0, |start, _| Some(parse(encoded, start)?.1))?;
+        (end == encoded.len()).then(|| RecordResults(Ok(Bytes::copy_from_slice(encoded))))
+    }
+
+    /// The encoded results, or the reason why all of them are missing.
+    ///
+    /// # Errors
+    /// If the results are [missing](Self::missing).
+    #[inline]
+    pub fn encoded(&self) -> Result<&[u8], NoResult> {
+        self.0.as_deref().map_err(|reason| *reason)
+    }
+
+    /// Removes and returns the results of the first `count` records.
+    #[inline]
+    pub fn take_first(&mut self, count: u64) -> RecordResults {
+        match &mut self.0 {
+            Ok(encoded) => RecordResults(Ok(split_after(encoded, count))),
+            Err(reason) => RecordResults::missing(*reason),
+        }
+    }
+
+    /// Returns the result of the last record.
+    ///
+    /// # Errors
+    /// If that record has no result.
+    pub fn last(&self) -> Result<Bytes, NoResult> {
+        let encoded = self.0.as_ref().map_err(|reason| *reason)?;
+        let (result, end) = walk(encoded).last().unwrap_or((Ok(0), 0));
+        result.map(|len| encoded.slice(end - len..end))
+    }
+}
+
+impl<'a> FromIterator<Result<&'a [u8], NoResult>> for RecordResults {
+    /// Encodes one result for each record. A result above 32 KiB becomes [`NoResult::TooLarge`].
+    fn from_iter<I: IntoIterator<Item = Result<&'a [u8], NoResult>>>(results: I) -> RecordResults {
+        let results = results.into_iter();
+        // Most results are about as long as a number.
+        let mut encoded = Vec::with_capacity(results.size_hint().0 * (PREFIX_BYTES + size_of::<u64>()));
+        for result in results {
+            let (prefix, bytes) = match result {
+                Ok(bytes) if bytes.len() <= RESULT_BYTES_MAX => (bytes.len() as u16, bytes),
+                Ok(_) => (!(NoResult::TooLarge as u16), &[][..]),
+                Err(reason) => (!(reason as u16), &[][..]),
+            };
+            encoded.extend_from_slice(&prefix.to_le_bytes());
+            encoded.extend_from_slice(bytes);
+        }
+        // The result cache counts the length, so no spare capacity may remain.
+        RecordResults(Ok(encoded.into_boxed_slice().into()))
+    }
+}
+
+/// [`RecordResults`] from which the result of any record can be taken in constant time.
+#[derive(Debug)]
+pub struct IndexedResults {
+    results: RecordResults,
+    /// The position after each record's result in the encoding.
+    ends: Vec<usize>,
+}
+
+impl IndexedResults {
+    /// Indexes the results.
+    #[inline]
+    pub fn new(results: RecordResults) -> IndexedResults {
+        let ends = results.encoded().map(|encoded| walk(encoded).map(|(_, end)| end).collect());
+        IndexedResults { results, ends: ends.unwrap_or_default() }
+    }
+
+    /// Returns the result of the record at `index`.
+    ///
+    /// # Panics
+    /// If there are fewer results.
+    #[inline]
+    pub fn get(&self, index: usize) -> RecordResults {
+        let range = || index.checked_sub(1).map_or(0, |previous| self.ends[previous])..self.ends[index];
+        RecordResults(self.results.0.as_ref().map(|encoded| encoded.slice(range())).map_err(|reason| *reason))
+    }
+}
+
+/// The length of a result or the reason why it is missing, and the position after it.
+type ParsedResult = (Result<usize, NoResult>, usize);
+
+/// Parses the result at `start`. Returns `None` at the end of `encoded`, or if the result is invalid.
+#[inline]
+fn parse(encoded: &[u8], start: usize) -> Option<ParsedResult> {
+    let prefix = u16::from_le_bytes(*encoded.get(start..)?.first_chunk()?);
+    let result = match usize::from(prefix) {
+        len @ ..=RESULT_BYTES_MAX => Ok(len),
+        _ => Err(*NoResult::ALL.get(usize::from(!prefix))?),
+    };
+    let end = start + PREFIX_BYTES + result.unwrap_or(0);
+    (end <= encoded.len()).then_some((result, end))
+}
+
+fn walk(encoded: &[u8]) -> impl Iterator<Item = ParsedResult> {
+    std::iter::successors(parse(encoded, 0), |(_, end)| parse(encoded, *end))
+}
+
+/// Removes and returns the first `count` results.
+fn split_after(encoded: &mut Bytes, count: u64) -> Bytes {
+    let end = (0..count).zip(walk(encoded)).last().map_or(0, |(_, (_, end))| end);
+    encoded.split_to(end)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LONGEST: &[u8] = &[7; RESULT_BYTES_MAX];
+    const SAMPLE: [Result<&[u8], NoResult>; 4] = [Ok(b""), Err(NoResult::NoMemory), Ok(LONGEST), Ok(b"last")];
+
+    #[test]
+    fn each_record_gets_its_own_result_in_order_and_by_index() {
+        let mut results = RecordResults::from_iter(SAMPLE);
+        let indexed = IndexedResults::new(results.clone());
+        assert_eq!(results.last().unwrap(), "last");
+        for (index, expected) in SAMPLE.into_iter().enumerate() {
+            assert_eq!(indexed.get(index).last(), expected.map(Bytes::from));
+            assert_eq!(results.take_first(1).last(), expected.map(Bytes::from));
+        }
+    }
+
+    #[test]
+    fn decoding_rejects_wrong_count_truncation_and_unknown_code() {
+        let results = RecordResults::from_iter(SAMPLE);
+        let encoded = results.encoded().unwrap();
+        assert_eq!(
+            [3, 4, 5].map(|count| RecordResults::decode(encoded, count).is_some()),
+            [false, true, false]
+        );
+        assert_eq!(RecordResults::decode(&encoded[..encoded.len() - 1], 4), None);
+        assert_eq!(RecordResults::decode(&(!5u16).to_le_bytes(), 1), None);
+    }
+}
