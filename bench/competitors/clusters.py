@@ -5,12 +5,15 @@ README.md in this directory gives the reason for each setting."""
 import argparse
 import collections
 import contextlib
+import dataclasses
 import json
 import os
 import re
 import shutil
 import signal
+import struct
 import subprocess
+import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -21,7 +24,8 @@ import systems
 from compare import ROOT
 from entries import info
 from kafka import apache
-from systems import Cell, Failure, SystemRun, free_addresses, kill
+from systems import Failure, SystemRun, free_addresses, kill
+from workloads import EMULATED_SLOW_ONE_IN, EMULATED_WRITE_US, closed_loop
 
 SOURCES, BUILT = Path(__file__).resolve().parent, ROOT / 'target/competitors'
 # The timeouts of a JVM cluster must outlast the pauses between its turns.
@@ -29,10 +33,12 @@ PAUSE_MS_MAX = 2 * 3600 * 1000
 TRIAL_WARMUP, JVM_WARMUP_SLICE = 0.25, 1.5
 # A JVM cluster replaces its logs when they hold this much payload, which takes up to six times as much disk space.
 LOG_BYTES_MAX = 1 << 30
-# With so many logs, creating them takes a while, and some systems need a second for an append.
+# With so many logs, creating them takes a while.
 MANY_LOGS = 1000
 # The first load of new JVMs. It is sent in small batches, so that the code that runs for each request is soon compiled.
-JVM_TRAINING, JVM_TRAINING_BATCHES = Cell('append', 3, 64, 128), 16
+JVM_TRAINING, JVM_TRAINING_BATCHES = closed_loop(64, 128, 1), 16
+# Under a steady load, BookKeeper's client replaces its ledgers this often, and the bookies collect their garbage.
+RECLAIM_SECONDS = 2
 
 
 class TimeLimitExceeded(Failure):
@@ -88,43 +94,88 @@ def remove_files(folder):
             pool.map(remove, paths)
 
 
-def batch_counts(cell):
-    """Returns the numbers of batches in flight per log that are worth a trial."""
-    return [count for count in ((1, 2, 4, 8) if cell.partitions == 1 else (1, 2, 4)) if count * cell.partitions <= cell.writers]
+def build_emulated_disk():
+    BUILT.mkdir(parents=True, exist_ok=True)
+    build_step('cc', '-O2', '-Wall', '-Werror', '-shared', '-fPIC', '-o', BUILT / 'emulated_disk.so', SOURCES / 'emulated_disk.c')
+
+
+def as_appends(cell, records):
+    """Returns the load that a system sees if the application packs so many records into each of its appends."""
+    return dataclasses.replace(cell, writers=cell.writers // records, payload=cell.payload * records)
+
+
+def in_records(measured, records):
+    """Converts a measurement that has counted appends of so many records."""
+    per_record = {name: measured[name] / records for name in ['cpu_us_per_record'] if name in measured}
+    return dict(measured, records=measured['records'] * records, **per_record)
 
 
 class System:
     """A system under test. By default, each turn starts a new cluster and removes it afterwards.
 
-    A cell's `writers` are its records in flight, and its `partitions` are its logs."""
+    Before the first turn of a workload (a `cell`), short trials choose the fastest of the system's variants."""
 
     title = None
 
     def __init__(self, options):
-        self.options, self.run = options, None
+        self.options, self.run, self.chosen, self.trials = options, None, {}, {}
 
     def build(self):
         """Builds or downloads the system, and returns its version."""
         raise NotImplementedError
 
     def supports(self, cell):
-        return True
+        return not (cell.rate or cell.steady or cell.state_machine)
 
-    def turn(self, cell):
-        """Returns one measurement, with the fields of a round of `tidelog bench`."""
+    def variants(self, cell):
+        """Returns the settings of the load among which trials choose. `records` is the number of records in an append."""
+        return [dict(records=records) for records in cell.batch_records()]
+
+    def load(self, cell, variant, warmup, seconds):
+        """Runs the load, and returns a measurement with the fields of a round of `tidelog bench`."""
         raise NotImplementedError
 
     def drop_logs(self):
         """Deletes the logs that the system has kept from the previous workload, if any."""
 
-    def seconds(self, cell):
-        """Returns the measured time of a turn."""
-        return self.options.seconds * (2 if cell.partitions >= MANY_LOGS else 1)
+    def tune(self, cell):
+        """Chooses the variant with the highest rate in short trials. The best trial counts, because noise only lowers a rate."""
+        variants, seconds = self.variants(cell), self.options.seconds * min(cell.length, 2) / 4
+        rates = [0] * len(variants)
+        if len(variants) > 1:
+            # Every other pass runs backwards, so that no variant is always the first on a cold cluster.
+            for number in range(self.options.trials):
+                for index in sorted(range(len(variants)), reverse=number % 2 == 1):
+                    rates[index] = max(rates[index], self.load(cell, variants[index], TRIAL_WARMUP, seconds)['records'] / seconds)
+            self.trials[cell] = [dict(variant, records_per_s=round(rate)) for variant, rate in zip(variants, rates)]
+            outcomes = (f'{"/".join(map(str, variant.values()))}: {rate:,.0f}' for variant, rate in zip(variants, rates))
+            info(f'{self.title}: trials: {"; ".join(outcomes)}')
+        self.chosen[cell] = variants[rates.index(max(rates))]
 
-    def open(self, cell):
-        options = argparse.Namespace(**vars(self.options), flags=None)
-        self.run = SystemRun(options, cell, self.options.warmup, self.seconds(cell))
+    def measure(self, cell):
+        if cell not in self.chosen:
+            self.tune(cell)
+        result = self.load(cell, self.chosen[cell], self.options.warmup, self.options.seconds * cell.length)
+        return dict(result, variant=self.chosen[cell], trials=self.trials.pop(cell, []))
+
+    def turn(self, cell):
+        """Returns one measurement."""
+        with contextlib.closing(self):
+            return self.measure(cell)
+
+    def open(self, cell, warmup=0, seconds=0):
+        self.run = SystemRun(argparse.Namespace(**vars(self.options), flags=None), cell, warmup, seconds)
         self.run.callback(remove_files, self.run.dir)
+
+    def allow_emulated_disks(self):
+        """Makes the processes that start from now on obey `emulate_disks`."""
+        self.emulate_disks(False)
+        self.run.variables = dict(LD_PRELOAD=str(BUILT / 'emulated_disk.so'), EMULATED_DISK=str(self.run.dir / 'emulated-disk'))
+
+    def emulate_disks(self, is_on):
+        # The processes have mapped the file, so it must not be truncated.
+        with open(os.open(self.run.dir / 'emulated-disk', os.O_WRONLY | os.O_CREAT, 0o600), 'wb') as model:
+            model.write(struct.pack('qq', EMULATED_WRITE_US * is_on, EMULATED_SLOW_ONE_IN))
 
     def close(self):
         """Kills the system's processes and removes its files. The system can be opened again."""
@@ -149,19 +200,65 @@ class System:
 class Tidelog(System):
     title = 'Tidelog'
 
-    def build(self):
-        return subprocess.check_output([self.options.tidelog, '--version'], text=True).split()[1]
+    def program(self):
+        return self.options.tidelog
 
-    def turn(self, cell):
+    def build(self):
+        return subprocess.check_output([self.program(), '--version'], text=True).split()[1]
+
+    def supports(self, cell):
+        return True
+
+    def flags(self, cell):
+        return ['--state-machine'] * cell.state_machine
+
+    def load(self, cell, variant, warmup, seconds):
         # The short retention lets the WAL reach its steady state, in which it reuses segments, within seconds.
-        flags = ['--retention-bytes', '16MiB' if cell.pipelined else '1MiB']
-        if cell.partitions == 1:
+        flags = ['--retention-bytes', '16MiB' if cell.pipelined else '1MiB', *self.flags(cell)]
+        if cell.packed:
+            flags += ['--batch', variant['records']]
+        elif cell.partitions == 1 and not cell.rate:
             flags.append('--writer' if cell.pipelined else '--threads')
-        with contextlib.closing(self), time_limit(self.options.limit + self.options.settle, 'the turn'):
-            self.open(cell)
-            report = systems.tidelog(self.run, self.options.tidelog, *flags, '--settle', self.options.settle)
-        reused_segments = self.options.settle > 0 and not any('before the WAL reused' in note for note in report.get('notes', ()))
+        settle = self.options.settle if cell in self.chosen else 0
+        with contextlib.closing(self), time_limit(self.options.limit + settle + seconds, 'a run of the load'):
+            self.open(cell, warmup, seconds)
+            if cell.emulated_disks:
+                flags += ['--set', 'io.backend=blocking']
+                self.allow_emulated_disks()
+                self.emulate_disks(True)
+            report = systems.tidelog(self.run, self.program(), *flags, '--settle', settle)
+        reused_segments = settle > 0 and not any('before the WAL reused' in note for note in report.get('notes', ()))
         return dict(report['rounds'][0], reused_segments=reused_segments)
+
+
+class EarlierTidelog(Tidelog):
+    title = 'Tidelog before'
+
+    def program(self):
+        return self.options.before
+
+
+class TidelogWithProfile(Tidelog):
+    title = 'Tidelog with a profile'
+
+    def supports(self, cell):
+        return bool(cell.profile)
+
+    def variants(self, cell):
+        return [dict(profile=cell.profile)]
+
+    def flags(self, cell):
+        return ['--profile', cell.profile]
+
+
+class TidelogWithoutStateMachine(Tidelog):
+    title = 'Tidelog without a state machine'
+
+    def supports(self, cell):
+        return cell.state_machine
+
+    def flags(self, cell):
+        return []
 
 
 class Etcd(System):
@@ -173,28 +270,24 @@ class Etcd(System):
         return subprocess.check_output(['etcd', '--version'], text=True).split()[2]
 
     def supports(self, cell):
-        return cell.partitions == 1
+        return cell.partitions == 1 and super().supports(cell)
 
-    def turn(self, cell):
-        with contextlib.closing(self), time_limit(self.options.limit, 'the turn'):
-            self.open(cell)
-            return systems.etcd(self.run)['rounds'][0]
+    def load(self, cell, variant, warmup, seconds):
+        with contextlib.closing(self), time_limit(self.options.limit, 'a run of the load'):
+            self.open(as_appends(cell, variant['records']), warmup, seconds)
+            return in_records(systems.etcd(self.run)['rounds'][0], variant['records'])
 
 
-class TunedSystem(System):
-    """A system whose load generator (in go/ or jvm/) takes requests, so that trials can choose the fastest batching."""
+class DrivenSystem(System):
+    """A system whose load generator (in go/ or jvm/) takes requests, so that its trials and its turn share a cluster."""
 
     def __init__(self, options):
         super().__init__(options)
-        self.generator, self.chosen, self.trials = None, {}, {}
+        self.generator = None
 
     def start(self, cell):
         """Starts the nodes and `self.generator`, and waits until they are ready."""
         raise NotImplementedError
-
-    def variants(self, cell):
-        """Returns the settings of the load generator among which trials choose."""
-        return [dict(batches=count) for count in batch_counts(cell)]
 
     def ask(self, process, line):
         with contextlib.suppress(BrokenPipeError):
@@ -222,40 +315,19 @@ class TunedSystem(System):
         """Prepares a running cluster whose logs fit the workload and the variant."""
         self.ensure_started(cell)
 
+    def request_load(self, cell, **fields):
+        return self.request(in_flight=cell.writers, payload=cell.payload, rate=cell.rate, **fields)
+
     def load(self, cell, variant, warmup, seconds):
         self.use_variant(cell, variant)
         with time_limit(self.options.limit + warmup + seconds, 'a run of the load'):
-            result = self.request(in_flight=cell.writers, payload=cell.payload, warmup=warmup, seconds=seconds, **variant)
+            result = self.request_load(as_appends(cell, variant['records']), warmup=warmup, seconds=seconds, **variant)
         if any(process.poll() is not None for process in self.processes()):
             raise Failure(f'a node of {self.title} exited under load')
-        return result
-
-    def tune(self, cell):
-        """Chooses the variant with the highest rate in short trials. The best trial counts, because noise only lowers a rate."""
-        variants, seconds = self.variants(cell), self.seconds(cell) / 4
-        rates = [0] * len(variants)
-        if len(variants) > 1:
-            # Every other pass runs backwards, so that no variant is always the first on a cold cluster.
-            for number in range(self.options.trials):
-                for index in sorted(range(len(variants)), reverse=number % 2 == 1):
-                    rates[index] = max(rates[index], self.load(cell, variants[index], TRIAL_WARMUP, seconds)['records'] / seconds)
-            self.trials[cell] = [dict(variant, records_per_s=round(rate)) for variant, rate in zip(variants, rates)]
-            outcomes = (f'{"/".join(map(str, variant.values()))}: {rate:,.0f}' for variant, rate in zip(variants, rates))
-            info(f'{self.title}: trials: {"; ".join(outcomes)}')
-        self.chosen[cell] = variants[rates.index(max(rates))]
-
-    def measure(self, cell):
-        if cell not in self.chosen:
-            self.tune(cell)
-        result = self.load(cell, self.chosen[cell], self.options.warmup, self.seconds(cell))
-        return dict(result, variant=self.chosen[cell], trials=self.trials.pop(cell, []))
-
-    def turn(self, cell):
-        with contextlib.closing(self):
-            return self.measure(cell)
+        return in_records(result, variant['records'])
 
 
-class Nats(TunedSystem):
+class Nats(DrivenSystem):
     title = 'NATS JetStream'
 
     def build(self):
@@ -264,7 +336,9 @@ class Nats(TunedSystem):
 
     def variants(self, cell):
         """Zero batches means asynchronous publishing. The others use fast-ingest batch publishing."""
-        return [dict(batches=count) for count in (0, *(batch_counts(cell) if cell.pipelined else ()))]
+        if cell.packed or not cell.pipelined:
+            return [dict(variant, batches=0) for variant in super().variants(cell)]
+        return [dict(records=1, batches=count) for count in (0, 1, 2, 4, 8) if count * cell.partitions <= cell.writers]
 
     def turn(self, cell):
         """Many streams take too long to create and remove in each turn, so their servers restart on the same files."""
@@ -291,17 +365,20 @@ class Nats(TunedSystem):
         self.answer(self.generator)
 
 
-class Dragonboat(TunedSystem):
+class Dragonboat(DrivenSystem):
     title, store = 'dragonboat', None
 
     def build(self):
         build_go()
         return go_version('dragonboat/v4')
 
+    def supports(self, cell):
+        return cell.state_machine or super().supports(cell)
+
     def variants(self, cell):
         """Tan needs a file and an fsync for each shard, so it is only tried with one log."""
         stores = ('pebble', 'tan') if cell.partitions == 1 else ('pebble',)
-        return [dict(store=store, batches=count) for store in stores for count in batch_counts(cell)]
+        return [dict(store=store, records=records) for store in stores for records in cell.batch_records()]
 
     def use_variant(self, cell, variant):
         if variant['store'] != self.store:
@@ -321,7 +398,7 @@ class Dragonboat(TunedSystem):
         self.answer(self.generator)
 
 
-class JvmSystem(TunedSystem):
+class JvmSystem(DrivenSystem):
     """A system that keeps its JVMs, and so their compiled code, for the whole run. SIGSTOP pauses them between turns."""
 
     def __init__(self, options):
@@ -334,6 +411,17 @@ class JvmSystem(TunedSystem):
 
     def finish_background_work(self):
         """Completes deferred writes, so that they do not fall into the next measurement."""
+
+    def open(self, cell):
+        super().open(cell)
+        self.allow_emulated_disks()
+
+    def request_load(self, cell, **fields):
+        self.emulate_disks(cell.emulated_disks)
+        try:
+            return super().request_load(cell, **fields)
+        finally:
+            self.emulate_disks(False)
 
     def signal_all(self, number):
         for process in self.processes():
@@ -372,7 +460,8 @@ class JvmSystem(TunedSystem):
         self.use_variant(cell, variant)
         started_at, compiled_before = time.monotonic(), kafka.compile_seconds(self.processes())
         result = super().load(cell, variant, warmup, seconds)
-        self.log_bytes += result['records'] * cell.payload * (warmup + seconds) / seconds
+        if not cell.steady:
+            self.log_bytes += result['records'] * cell.payload * (warmup + seconds) / seconds
         return dict(result, compiler_cores=(kafka.compile_seconds(self.processes()) - compiled_before) / (time.monotonic() - started_at))
 
     def tune(self, cell):
@@ -451,6 +540,26 @@ class BookKeeper(JvmSystem):
         for bookie in self.bookies:
             self.answer(bookie)
 
+    def supports(self, cell):
+        return not cell.state_machine
+
+    def request_load(self, cell, **fields):
+        if not cell.steady:
+            return super().request_load(cell, **fields)
+        has_ended = threading.Event()
+
+        def collect_garbage():
+            while not has_ended.wait(RECLAIM_SECONDS):
+                self.reclaim_space()
+
+        with ThreadPoolExecutor(1) as pool:
+            collector = pool.submit(collect_garbage)
+            try:
+                return super().request_load(cell, roll_seconds=RECLAIM_SECONDS, **fields)
+            finally:
+                has_ended.set()
+                collector.result()
+
     def reclaim_space(self):
         for bookie in self.bookies:
             self.ask(bookie, 'collect')
@@ -477,15 +586,23 @@ class Kafka(JvmSystem):
         build_java(self.JARS, self.CLASSES, 'KafkaLoad')
         return jar_version(self.JARS, 'kafka-server')
 
+    def supports(self, cell):
+        return not (cell.steady or cell.state_machine)
+
     def variants(self, cell):
         """A broker handles one request of a connection at a time, so further producers let it overlap the fsyncs of many partitions."""
-        if not cell.pipelined:
+        if cell.packed:
+            return [dict(records=records, batches=cell.writers // (cell.partitions * records), linger_ms=0, producers=min(cell.partitions, 4))
+                    for records in cell.batch_records()]
+        if cell.rate:
+            choices = [(5, 0, 1)]
+        elif not cell.pipelined:
             choices = [(1, 0, 1)]
         elif cell.partitions == 1:
             choices = [(1, 0, 1), (1, 5, 1), (2, 5, 1), (4, 5, 1)]
         else:
             choices = [(1, 0, 1), (1, 5, 4), (2, 5, 4)]
-        return [dict(batches=batches, linger_ms=linger_ms, producers=producers) for batches, linger_ms, producers in choices]
+        return [dict(records=1, batches=batches, linger_ms=linger_ms, producers=producers) for batches, linger_ms, producers in choices]
 
     def start(self, cell):
         addresses = free_addresses(6)
@@ -504,4 +621,6 @@ class Kafka(JvmSystem):
             time.sleep(0.1)
 
 
-SYSTEMS = dict(tidelog=Tidelog, bookkeeper=BookKeeper, dragonboat=Dragonboat, nats=Nats, kafka=Kafka, etcd=Etcd)
+COMPETITORS = dict(bookkeeper=BookKeeper, dragonboat=Dragonboat, nats=Nats, kafka=Kafka, etcd=Etcd)
+# These run whenever Tidelog does, in the workloads that they support.
+TIDELOG_VARIANTS = {'tidelog-profile': TidelogWithProfile, 'tidelog-log-only': TidelogWithoutStateMachine}

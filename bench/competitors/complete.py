@@ -3,7 +3,7 @@
 Apache BookKeeper, dragonboat, NATS JetStream, Apache Kafka and etcd.
 
   bench/competitors/complete.py build                                  # optional: a run builds what is missing
-  bench/competitors/complete.py --dir /mnt/disk --save complete.json   # takes about half an hour
+  bench/competitors/complete.py --dir /mnt/disk --save complete.json   # takes about two hours
   bench/competitors/complete.py report complete.json --markdown complete.md --svg complete.svg
 
 README.md in this directory describes how each system is run, and what favours whom."""
@@ -27,15 +27,14 @@ from pathlib import Path
 sys.dont_write_bytecode = True
 import complete_report
 import device
-from clusters import SYSTEMS, TimeLimitExceeded
+from clusters import COMPETITORS, TIDELOG_VARIANTS, EarlierTidelog, Tidelog, TimeLimitExceeded, build_emulated_disk
 from compare import build, build_drivers, on_signals, run
 from entries import info, save
-from systems import Cell, Failure
+from systems import Failure
+from workloads import EMULATED_WRITE_US, WORKLOADS
 
-FORMAT = 'tidelog-complete/1'
-# Records in flight, bytes per record, and logs.
-WORKLOADS = [Cell('append', 3, in_flight, payload, logs, pipelined=in_flight > 1)
-             for in_flight, payload, logs in [(1, 1024, 1), (256, 1024, 1), (4096, 128, 1), (4096, 1024, 64), (4096, 128, 1000)]]
+FORMAT = 'tidelog-complete/2'
+SYSTEMS = ['tidelog', *COMPETITORS]
 FREE_BYTES_ADVISED = 30 << 30
 TICKS_PER_SECOND = os.sysconf('SC_CLK_TCK')
 
@@ -53,7 +52,7 @@ class Counters:
                 self.process_ticks[process.pid] = int(fields[11]) + int(fields[12])
         with open('/proc/stat') as stat:
             user, nice, system, _idle, _iowait, irq, softirq, steal = map(int, stat.readline().split()[1:9])
-        cpu_ticks = sum(self.process_ticks.values()), user + nice + system + irq + softirq + steal
+        cpu_ticks = sum(self.process_ticks.values()), user + nice + system + irq + softirq + steal, steal
         written, *_ = device.counters(folder) or [0]
         return *(ticks / TICKS_PER_SECOND for ticks in cpu_ticks), written, device.flushes(folder) or 0
 
@@ -67,12 +66,12 @@ class Counters:
     def costs(self, measured):
         """Returns the costs of the measured window of a turn."""
         begin, seconds, records = measured['started_ms'] / 1000, measured['seconds'], measured['records']
-        own_cpu, host_cpu, written, flushes = (last - first for first, last in zip(self.at(begin), self.at(begin + seconds)))
+        own_cpu, host_cpu, steal, written, flushes = (last - first for first, last in zip(self.at(begin), self.at(begin + seconds)))
         # `tidelog bench` and the driver of etcd report the CPU time of the servers plus the load themselves.
         if 'cpu_us_per_record' in measured:
             own_cpu = measured['cpu_us_per_record'] * records / 1e6
         return dict(cpu_us_per_record=own_cpu * 1e6 / records, other_cores=max(0, host_cpu - own_cpu) / seconds,
-                    flushes=round(flushes), bytes_written=round(written))
+                    steal_cores=steal / seconds, flushes=round(flushes), bytes_written=round(written))
 
 
 def take_turn(options, system, cell):
@@ -85,6 +84,11 @@ def take_turn(options, system, cell):
         raise Failure(f'{measured["records"]} records were acknowledged in the measured time, and {measured.get("errors", 0)} failed')
     measured.pop('written_gb_per_day', None)
     measured |= counters.costs(measured) | dict(records_per_s=measured['records'] / measured['seconds'])
+    if cell.emulated_disks:
+        # A system that bypasses the emulation would flush the real disk, or would be faster than the emulated one.
+        if measured['flushes'] > 0.02 * measured['records'] or measured['latency_us']['p50'] < 0.8 * EMULATED_WRITE_US:
+            raise Failure(f'the disks were not emulated: {measured["flushes"]} flushes, p50 {measured["latency_us"]["p50"]:.0f} µs')
+        return dict(measured, flushed=True)
     # A flush must fall between the sending and the acknowledgement of each record, so it covers at most the records in
     # flight. The nodes share the disk, which can merge their flushes. The tolerance is for the edges of the window.
     flushes_min = 0.9 * measured['records'] / cell.writers - 1
@@ -127,11 +131,15 @@ def describe_host(folder):
 
 def build_systems(options):
     """Returns the chosen systems, and the title and version of each."""
+    classes = {}
     if 'tidelog' in options.systems:
         options.tidelog = options.tidelog or build('tidelog', '-p', 'tidelog-cli')
+        classes = dict(tidelog=Tidelog) | TIDELOG_VARIANTS | ({'tidelog-before': EarlierTidelog} if options.before else {})
+    build_emulated_disk()
     if 'etcd' in options.systems:
         options.drivers = options.drivers or build_drivers()
-    systems = {name: system(options) for name, system in SYSTEMS.items() if name in options.systems}
+    classes |= {name: system for name, system in COMPETITORS.items() if name in options.systems}
+    systems = {name: system(options) for name, system in classes.items()}
     return systems, {name: dict(title=system.title, version=system.build()) for name, system in systems.items()}
 
 
@@ -148,13 +156,16 @@ def compare(options):
             stack.callback(system.close)
         # A signal must not interrupt the cleanup.
         stack.callback(on_signals, signal.SIG_IGN)
-        for cell in (WORKLOADS[number - 1] for number in options.workloads):
+        for name in options.workloads:
+            cell = WORKLOADS[name]
             for system in systems.values():
                 try:
                     system.drop_logs()
                 except (Failure, OSError) as error:
                     info(f'{system.title} will be restarted: {error}')
-            results['workloads'].append(workload := dict(in_flight=cell.writers, payload=cell.payload, logs=cell.partitions, turns=[], failures=[]))
+            workload = dict(name=name, in_flight=cell.writers, payload=cell.payload, logs=cell.partitions, turns=[], failures=[])
+            workload |= {field: getattr(cell, field) for field in ('rate', 'packed', 'state_machine', 'emulated_disks', 'steady')}
+            results['workloads'].append(workload)
             compare_workload(options, systems, cell, workload, lambda: save(options.save, json.dumps(results, indent=1) + '\n'))
     print(complete_report.tables(results))
     info(f'wrote {options.save}')
@@ -199,9 +210,9 @@ def arguments():
     add('--dir', path, None, 'a directory on the disk to measure')
     add('--save', path, 'complete.json', 'the result file, which is updated after every turn')
     add('--systems', subset(SYSTEMS, str), ','.join(SYSTEMS), 'the systems to measure')
-    add('--workloads', subset(range(1, len(WORKLOADS) + 1), int), '1,2,3,4,5', 'the workloads, as numbered in README.md')
+    add('--workloads', subset(WORKLOADS, str), ','.join(WORKLOADS), 'the workloads, as named in README.md')
     add('--rounds', int, 5, 'turns of each system in each workload')
-    add('--seconds', float, 2.5, 'measured time of a turn; it is doubled for 1,000 logs')
+    add('--seconds', float, 2.5, 'measured time of a turn; it is doubled for 1,000 logs, quadrupled for a fixed rate, and 48 times as long for the steady load')
     add('--warmup', float, 1, 'seconds of load before the measured time of each turn')
     add('--settle', float, 12, 'the most seconds that Tidelog runs before a turn, until its WAL reuses segments')
     add('--jvm-warmup', float, 120, 'the most seconds of warm-up for a new JVM cluster; each workload adds up to a fifth of that')
@@ -210,6 +221,7 @@ def arguments():
     add('--limit', float, 90, 'seconds after which a step, such as creating the logs, counts as "did not finish"')
     parser.add_argument('--strict', action='store_true', help='exit with an error if a system did not finish or did not flush')
     add('--tidelog', path, None, 'a binary to use instead of building tidelog')
+    add('--before', path, None, 'the binary of an earlier build of tidelog, which takes turns with the others')
     add('--drivers', path, None, 'a binary to use instead of building the Rust drivers')
     add('--markdown', path, None, 'for report: write the tables to this file')
     add('--svg', path, None, 'for report: write the plot to this file')

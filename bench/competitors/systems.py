@@ -56,6 +56,8 @@ class SystemRun(contextlib.ExitStack):
     def __init__(self, options, cell, warmup, seconds):
         super().__init__()
         self.options, self.cell, self.warmup, self.seconds, self.servers = options, cell, warmup, seconds, []
+        # Further environment variables of the processes.
+        self.variables = {}
         self.dir = Path(self.enter_context(tempfile.TemporaryDirectory(prefix='competitors-', dir=options.dir)))
         self.log = self.enter_context(open(self.dir / 'log', 'a+', errors='replace'))
 
@@ -63,7 +65,7 @@ class SystemRun(contextlib.ExitStack):
         # Environment variables must not change the settings. A separate session lets one signal reach the children too.
         variables = {name: value for name, value in os.environ.items() if not name.startswith(('TIDELOG_', 'ETCD_'))}
         streams = dict(stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=self.log, text=True)
-        process = subprocess.Popen(list(map(str, command)), cwd=self.dir, env=variables, start_new_session=True, **streams)
+        process = subprocess.Popen(list(map(str, command)), cwd=self.dir, env=variables | self.variables, start_new_session=True, **streams)
         self.callback(kill, process)
         return process
 

@@ -71,10 +71,10 @@ func startDragonboat(addresses []string, logs int, replica uint64, store string)
 	return func(logIndex, window int, load request, meter *meter) {
 		shard := uint64(logIndex + 1)
 		node, session := must(host.GetNodeUser(shard)), host.GetNoOPSession(shard)
-		propose := func(records int) *dragonboat.RequestState {
-			return must(node.Propose(session, meter.payload(records*load.Payload), proposalTimeout))
+		propose := func() *dragonboat.RequestState {
+			return must(node.Propose(session, meter.payload(load.Payload), proposalTimeout))
 		}
-		pipeline(meter, window, min(window, load.Batches), propose, func(proposal *dragonboat.RequestState) {
+		pipeline(meter, window, propose, func(proposal *dragonboat.RequestState) {
 			if result := <-proposal.ResultC(); !result.Completed() {
 				log.Fatalf("a proposal to shard %d was not committed: %+v", shard, result)
 			}

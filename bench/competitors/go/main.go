@@ -21,7 +21,7 @@ type request struct {
 	Payload  int     `json:"payload"`   // bytes per record
 	Warmup   float64 `json:"warmup"`
 	Seconds  float64 `json:"seconds"`
-	// Batches is the number of batches into which each log divides its records in flight. With 0, records are not batched.
+	// Batches is the number of batches into which a NATS publisher divides its records in flight, or 0 for none.
 	Batches int `json:"batches"`
 }
 
@@ -70,20 +70,20 @@ func share(total, parts, index int) int {
 	return (total + parts - 1 - index) / parts
 }
 
-// pipeline divides a window of records into `slots` sends, and repeats each send as soon as it is acknowledged.
-// A log acknowledges in order, so it is enough to wait for the oldest send.
-func pipeline[Future any](meter *meter, window, slots int, send func(records int) Future, wait func(Future)) {
-	futures, sentAt := make([]Future, slots), make([]instant, slots)
+// pipeline keeps `window` records in flight, and sends another as soon as one is acknowledged.
+// A log acknowledges in order, so it is enough to wait for the oldest record.
+func pipeline[Future any](meter *meter, window int, send func() Future, wait func(Future)) {
+	futures, sentAt := make([]Future, window), make([]instant, window)
 	start := func(slot int) {
 		sentAt[slot] = meter.now()
-		futures[slot] = send(share(window, slots, slot))
+		futures[slot] = send()
 	}
-	for slot := range slots {
+	for slot := range window {
 		start(slot)
 	}
-	for slot, pending := 0, slots; pending > 0; slot = (slot + 1) % slots {
+	for slot, pending := 0, window; pending > 0; slot = (slot + 1) % window {
 		wait(futures[slot])
-		if meter.acknowledge(sentAt[slot], share(window, slots, slot)) {
+		if meter.acknowledge(sentAt[slot]) {
 			start(slot)
 		} else {
 			pending--

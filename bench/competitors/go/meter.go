@@ -51,12 +51,12 @@ func (m *meter) payload(size int) []byte {
 	return random[offset:][:size:size]
 }
 
-// acknowledge counts records that have just been acknowledged, and reports whether the run continues.
-func (m *meter) acknowledge(sentAt instant, records int) bool {
+// acknowledge counts a record that has just been acknowledged, and reports whether the run continues.
+func (m *meter) acknowledge(sentAt instant) bool {
 	begin := instant(m.begin.Load())
 	now := m.now()
 	if begin == 0 {
-		if m.warmupRecords.Add(-int64(records)) <= 0 && now >= m.warmup {
+		if m.warmupRecords.Add(-1) <= 0 && now >= m.warmup {
 			m.begin.CompareAndSwap(0, int64(now))
 		}
 		return true
@@ -64,7 +64,7 @@ func (m *meter) acknowledge(sentAt instant, records int) bool {
 	if now >= begin+m.length {
 		return false
 	}
-	m.histogram[int(math.Log1p(float64(now-sentAt))*bucketsPerE)].Add(int64(records))
+	m.histogram[int(math.Log1p(float64(now-sentAt))*bucketsPerE)].Add(1)
 	return true
 }
 

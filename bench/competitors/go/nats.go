@@ -115,10 +115,10 @@ func awaitLeader(admin jetstream.JetStream, logIndex int) (leader string) {
 
 // publishAsync gets an acknowledgement for each record.
 func publishAsync(server jetstream.JetStream, subject string, window int, load request, meter *meter) {
-	publish := func(int) jetstream.PubAckFuture {
+	publish := func() jetstream.PubAckFuture {
 		return must(server.PublishAsync(subject, meter.payload(load.Payload)))
 	}
-	pipeline(meter, window, window, publish, func(future jetstream.PubAckFuture) {
+	pipeline(meter, window, publish, func(future jetstream.PubAckFuture) {
 		select {
 		case <-future.Ok():
 		case err := <-future.Err():
@@ -140,7 +140,7 @@ func publishBatched(server jetstream.JetStream, subject string, window int, load
 		unacknowledged = append(unacknowledged, meter.now())
 		progress := must(publisher.Add(subject, meter.payload(load.Payload)))
 		for ; acknowledged < progress.AckSequence; acknowledged++ {
-			running = meter.acknowledge(unacknowledged[0], 1)
+			running = meter.acknowledge(unacknowledged[0])
 			unacknowledged = unacknowledged[1:]
 		}
 		if len(unacknowledged) > window {

@@ -3,6 +3,8 @@ import java.io.File;
 import java.net.InetSocketAddress;
 import java.util.List;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.Executors;
+import java.util.concurrent.TimeUnit;
 import java.util.stream.Stream;
 import org.apache.bookkeeper.client.AsyncCallback.AddCallback;
 import org.apache.bookkeeper.client.BKException;
@@ -17,14 +19,14 @@ import org.apache.zookeeper.server.ServerCnxnFactory;
 import org.apache.zookeeper.server.ZooKeeperServer;
 
 /**
- * {@code BookKeeperLoad ZOOKEEPER_PORT TIMEOUT_MS} writes to a ledger for each log, and packs records into entries.
+ * {@code BookKeeperLoad ZOOKEEPER_PORT TIMEOUT_MS} writes to a ledger for each log, with an entry for each record.
  * The process also runs ZooKeeper, which has no part in an append.
  */
 final class BookKeeperLoad extends Load {
     private static final int BOOKIES = 3, ACK_QUORUM = 2;
 
     private final BookKeeper client;
-    private List<LedgerHandle> ledgers = List.of();
+    private volatile List<LedgerHandle> ledgers = List.of();
 
     public static void main(String[] arguments) throws Exception {
         new BookKeeperLoad(Integer.parseInt(arguments[0]), Integer.parseInt(arguments[1])).serve();
@@ -51,8 +53,12 @@ final class BookKeeperLoad extends Load {
     void createLogs(int count, boolean training) throws Exception {
         // The client learns of newly started bookies with a delay.
         while (createLedger().handle((ledger, error) -> error != null).get()) Thread.sleep(200);
+        ledgers = createLedgers(count);
+    }
+
+    private List<LedgerHandle> createLedgers(int count) {
         var creations = Stream.generate(this::createLedger).limit(count).toList();
-        ledgers = creations.stream().map(creation -> (LedgerHandle) creation.join()).toList();
+        return creations.stream().map(creation -> (LedgerHandle) creation.join()).toList();
     }
 
     private CompletableFuture<WriteHandle> createLedger() {
@@ -62,35 +68,54 @@ final class BookKeeperLoad extends Load {
 
     @Override
     void deleteLogs() {
-        var deletions = ledgers.stream().map(ledger -> ledger.closeAsync()
-            .thenCompose(closed -> client.newDeleteLedgerOp().withLedgerId(ledger.getId()).execute()));
-        deletions.toList().forEach(CompletableFuture::join);
+        delete(ledgers);
         ledgers = List.of();
     }
 
-    @Override
-    void run(JsonNode request, Meter meter) throws Exception {
-        for (int log = 0; log < ledgers.size(); log++) {
-            int window = share(meter.inFlight, ledgers.size(), log);
-            int entries = Math.min(window, request.get("batches").asInt());
-            for (int entry = 0; entry < entries; entry++) {
-                new Entry(meter, share(window, entries, entry), ledgers.get(log)).start();
-            }
-        }
-        meter.awaitSlots();
+    private void delete(List<LedgerHandle> unused) {
+        var deletions = unused.stream().map(ledger -> ledger.closeAsync()
+            .thenCompose(closed -> client.newDeleteLedgerOp().withLedgerId(ledger.getId()).execute()));
+        deletions.toList().forEach(CompletableFuture::join);
     }
 
-    private static final class Entry extends Slot implements AddCallback {
-        private final LedgerHandle ledger;
+    /** With {@code roll_seconds}, new ledgers replace the old ones that often, which is how Pulsar frees space. */
+    @Override
+    void run(JsonNode request, Meter meter) throws Exception {
+        var roller = Executors.newSingleThreadScheduledExecutor();
+        if (request.has("roll_seconds")) {
+            long seconds = request.get("roll_seconds").asLong();
+            roller.scheduleAtFixedRate(this::roll, seconds, seconds, TimeUnit.SECONDS);
+        }
+        meter.drive(ledgers.size(), log -> new Entry(meter, log));
+        roller.shutdown();
+        roller.awaitTermination(1, TimeUnit.HOURS);
+    }
 
-        Entry(Meter meter, int records, LedgerHandle ledger) {
-            super(meter, records);
-            this.ledger = ledger;
+    private void roll() {
+        try {
+            var old = ledgers;
+            ledgers = createLedgers(old.size());
+            // Closing a ledger would fail the entries that are still in flight.
+            do {
+                Thread.sleep(500);
+            } while (old.stream().anyMatch(ledger -> ledger.getLastAddConfirmed() < ledger.getLastAddPushed()));
+            delete(old);
+        } catch (Exception error) {
+            fail(error);
+        }
+    }
+
+    private final class Entry extends Slot implements AddCallback {
+        private final int log;
+
+        Entry(Meter meter, int log) {
+            super(meter);
+            this.log = log;
         }
 
         @Override
         void send(int offset, int length) {
-            ledger.asyncAddEntry(RANDOM, offset, length, this, null);
+            ledgers.get(log).asyncAddEntry(RANDOM, offset, length, this, null);
         }
 
         @Override

@@ -94,12 +94,7 @@ final class KafkaLoad extends Load {
             producer.partitionsFor(topic);
             producers.add(producer);
         }
-        for (int partition = 0; partition < partitions; partition++) {
-            for (int record = 0; record < share(meter.inFlight, partitions, partition); record++) {
-                new Message(meter, producers.get(partition % producers.size()), partition).start();
-            }
-        }
-        meter.awaitSlots();
+        meter.drive(partitions, partition -> new Message(meter, producers.get(partition % producers.size()), partition));
         producers.forEach(KafkaProducer::close);
     }
 
@@ -110,7 +105,7 @@ final class KafkaLoad extends Load {
         private final byte[] value;
 
         Message(Meter meter, KafkaProducer<byte[], byte[]> producer, int partition) {
-            super(meter, 1);
+            super(meter);
             this.producer = producer;
             this.partition = partition;
             value = new byte[meter.payload];

@@ -7,6 +7,8 @@ import java.util.Random;
 import java.util.concurrent.Semaphore;
 import java.util.concurrent.atomic.AtomicLong;
 import java.util.concurrent.atomic.AtomicLongArray;
+import java.util.concurrent.locks.LockSupport;
+import java.util.function.IntFunction;
 
 /**
  * The common part of the load generators for BookKeeper and Kafka, which ../clusters.py starts.
@@ -29,7 +31,7 @@ abstract class Load {
 
     abstract void deleteLogs() throws Exception;
 
-    /** Starts the request's records in flight as slots, and returns after {@link Meter#awaitSlots}. */
+    /** Runs the request's load with {@link Meter#drive}. */
     abstract void run(JsonNode request, Meter meter) throws Exception;
 
     final void serve() throws Exception {
@@ -63,31 +65,28 @@ abstract class Load {
         Runtime.getRuntime().halt(1);
     }
 
-    /** A record or a batch in flight. Its acknowledgement sends the next, without a hand-off to another thread. */
+    /** A record in flight. In a closed loop its acknowledgement sends the next, without a hand-off to another thread. */
     abstract static class Slot {
         private final Meter meter;
-        private final int records;
-        private long sentAt;
+        private long dueAt;
 
-        Slot(Meter meter, int records) {
+        Slot(Meter meter) {
             this.meter = meter;
-            this.records = records;
         }
 
         /** Sends a range of {@link Load#RANDOM}, and arranges for a call of {@link #acknowledged}. */
         abstract void send(int offset, int length);
 
-        final void start() {
-            int length = records * meter.payload;
-            sentAt = meter.now();
-            send((int) (meter.payloadPosition.addAndGet(length) % RANDOM_BYTES), length);
+        private void start(long dueAt) {
+            this.dueAt = dueAt;
+            send((int) (meter.payloadPosition.addAndGet(meter.payload) % RANDOM_BYTES), meter.payload);
         }
 
         final void acknowledged() {
-            if (meter.acknowledge(sentAt, records)) {
-                start();
+            if (meter.acknowledge(dueAt)) {
+                start(meter.now());
             } else {
-                meter.finishedRecords.release(records);
+                meter.finishedSlots.release();
             }
         }
     }
@@ -95,46 +94,64 @@ abstract class Load {
     /**
      * Counts the records that are acknowledged within the measured window. The window begins when the warm-up time has
      * passed and as many records have been acknowledged as are in flight. ../go/meter.go does the same.
+     *
+     * <p>An open loop counts the records that are due within the window, and their latency begins when they are due.
      */
     static final class Meter {
         /** The latency histogram has logarithmic buckets, each 1% wider than the one before. */
         private static final int BUCKETS_PER_E = 100;
 
         final int inFlight, payload;
+        /** The records per second of an open loop, or 0 for a closed loop. */
+        private final double rate;
         private final long originMillis = System.currentTimeMillis(), originNanos = System.nanoTime();
         private final long warmupNanos, lengthNanos;
         /** The time at which the window begins, or 0 during the warm-up. */
         private final AtomicLong begin = new AtomicLong();
         private final AtomicLong warmupRecords = new AtomicLong(), payloadPosition = new AtomicLong();
         private final AtomicLongArray histogram = new AtomicLongArray(30 * BUCKETS_PER_E);
-        private final Semaphore finishedRecords = new Semaphore(0);
+        private final Semaphore finishedSlots = new Semaphore(0);
 
         Meter(JsonNode request) {
             inFlight = request.get("in_flight").asInt();
             payload = request.get("payload").asInt();
+            rate = request.get("rate").asDouble();
             warmupNanos = (long) (request.get("warmup").asDouble() * 1e9);
             lengthNanos = (long) (request.get("seconds").asDouble() * 1e9);
         }
 
-        /** Waits until the window has ended and no record is in flight. */
-        void awaitSlots() throws InterruptedException {
-            finishedRecords.acquire(inFlight);
+        /** Runs the load on slots that {@code slotOfLog} creates, until the window has ended and none is in flight. */
+        void drive(int logs, IntFunction<Slot> slotOfLog) throws InterruptedException {
+            int slots = 0;
+            if (rate == 0) {
+                for (; slots < inFlight; slots++) slotOfLog.apply(slots % logs).start(now());
+            } else {
+                long start = now();
+                begin.set(start + warmupNanos);
+                var random = new Random();
+                // The gaps are exponential, so the arrivals are a Poisson process.
+                for (long dueAt = start; dueAt < begin.get() + lengthNanos; dueAt += (long) (random.nextExponential() * 1e9 / rate)) {
+                    while (now() < dueAt) LockSupport.parkNanos(dueAt - now());
+                    slotOfLog.apply(slots++ % logs).start(dueAt);
+                }
+            }
+            finishedSlots.acquire(slots);
         }
 
         private long now() {
             return System.nanoTime() - originNanos;
         }
 
-        /** Counts records that have just been acknowledged, and returns whether the run continues. */
-        private boolean acknowledge(long sentAt, int records) {
+        /** Counts a record that has just been acknowledged, and returns whether its slot sends another. */
+        private boolean acknowledge(long dueAt) {
             long begunAt = begin.get(), now = now();
             if (begunAt == 0) {
-                if (warmupRecords.addAndGet(records) >= inFlight && now >= warmupNanos) begin.compareAndSet(0, now);
+                if (warmupRecords.incrementAndGet() >= inFlight && now >= warmupNanos) begin.compareAndSet(0, now);
                 return true;
             }
-            if (now >= begunAt + lengthNanos) return false;
-            histogram.addAndGet((int) (Math.log(1 + now - sentAt) * BUCKETS_PER_E), records);
-            return true;
+            boolean isCounted = rate == 0 ? now < begunAt + lengthNanos : dueAt >= begunAt;
+            if (isCounted) histogram.incrementAndGet((int) (Math.log(1 + now - dueAt) * BUCKETS_PER_E));
+            return isCounted && rate == 0;
         }
 
         /** Returns the measurements, with the field names of a round of {@code tidelog bench}. */
@@ -145,7 +162,8 @@ abstract class Load {
                 "started_ms", originMillis + begin.get() / 1_000_000,
                 "seconds", lengthNanos / 1e9,
                 "records", records,
-                "latency_us", Map.of("p50", microsAtRank(0.5 * records), "p99", microsAtRank(0.99 * records)));
+                "latency_us", Map.of(
+                    "p50", microsAtRank(0.5 * records), "p99", microsAtRank(0.99 * records), "p999", microsAtRank(0.999 * records)));
         }
 
         private double microsAtRank(double rank) {

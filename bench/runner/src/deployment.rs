@@ -52,11 +52,17 @@ pub enum DeploymentSpec<'a> {
 
 /// Starts node processes.
 pub trait Launcher {
-    /// Starts a new cluster with its files in `config.node.data_dir`, and waits until it is ready.
+    /// Starts a new cluster with its files in `config.node.data_dir`, and waits until it is ready. With
+    /// `has_state_machine`, the nodes run the benchmark's [state machines](crate::state_machines).
     ///
     /// # Errors
     /// If a node does not start.
-    fn launch(&self, config: &Config, nodes: u32) -> Result<Box<dyn Processes>, BenchError>;
+    fn launch(
+        &self,
+        config: &Config,
+        nodes: u32,
+        has_state_machine: bool,
+    ) -> Result<Box<dyn Processes>, BenchError>;
 }
 
 /// Node processes, numbered from 1. Dropping them kills them.
@@ -89,6 +95,7 @@ pub(crate) struct LogRequirements {
     /// Whether retention removes old records to stay within `bytes`. If not, the workload itself writes no more than
     /// that.
     pub(crate) uses_retention: bool,
+    pub(crate) has_state_machine: bool,
 }
 
 impl LogRequirements {
@@ -146,7 +153,8 @@ impl<'a> DeploymentSpec<'a> {
                 let (work_dir, mut config) = prepare_work_dir(config, 1, requirements)?;
                 config.cluster.partitions = 1;
                 // The benchmark measures the engine alone, whichever ports the configuration names.
-                let prepared = prepare_without_network(&config, tidelog::embedded::no_machines());
+                let prepared =
+                    prepare_without_network(&config, crate::state_machines(requirements.has_state_machine));
                 let engine = Opening::on_threads(prepared).wait()?;
                 let log = engine
                     .cluster()
@@ -167,7 +175,7 @@ impl<'a> DeploymentSpec<'a> {
             }
             DeploymentSpec::Processes { config, nodes, launcher } => {
                 let (work_dir, config) = prepare_work_dir(config, nodes, requirements)?;
-                let processes = launcher.launch(&config, nodes)?;
+                let processes = launcher.launch(&config, nodes, requirements.has_state_machine)?;
                 let system = SystemUnderTest::with_new_log(
                     &BenchLog::connect(ClientOptions::at(processes.addresses()))?,
                     options.replicas(nodes),

@@ -226,6 +226,8 @@ struct RecordSlot {
 pub struct LoadDriver {
     pace: Pace,
     payloads: PayloadGenerator,
+    /// The number of records that each acknowledged payload counts as.
+    batch_records: u64,
     slots: Vec<RecordSlot>,
     free_slots: Vec<u32>,
     round: u32,
@@ -284,6 +286,7 @@ impl LoadDriver {
         Ok(LoadDriver {
             pace,
             payloads,
+            batch_records: 1,
             slots: vec![RecordSlot::default(); in_flight as usize],
             free_slots: (0..in_flight).rev().collect(),
             round: 0,
@@ -297,6 +300,12 @@ impl LoadDriver {
     #[must_use]
     pub(crate) fn with_seed(self, seed: u64) -> LoadDriver {
         LoadDriver { seed, ..self }
+    }
+
+    /// Counts each payload of a closed loop as this many records.
+    #[must_use]
+    pub(crate) fn with_batches_of(self, records: u32) -> LoadDriver {
+        LoadDriver { batch_records: records.into(), ..self }
     }
 
     /// Runs one round: an unmeasured warm-up of length `warm_up`, a measurement window of length `window`, and then a
@@ -473,7 +482,7 @@ impl LoadDriver {
         };
         let (outcome, error_count) = match result.outcome {
             Outcome::Acked => {
-                measurements.acked += u64::from(completed_in_window);
+                measurements.acked += u64::from(completed_in_window) * self.batch_records;
                 measurements.late += u64::from(is_counted && !completed_in_window);
                 if is_counted {
                     measurements.record(

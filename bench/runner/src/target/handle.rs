@@ -15,7 +15,7 @@ use core::task::{Context, Poll, Waker};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::Wake;
 use std::thread::Thread;
-use tidelog::{Appended, Error, Partition, Pending, Writer};
+use tidelog::{Appended, Batch, Error, NoResult, Partition, Pending, Writer};
 
 /// Starts an append, given the record's tag and payload.
 type StartAppend = Box<dyn FnMut(u64, Bytes) -> Result<Pending<Appended>, Error>>;
@@ -68,14 +68,20 @@ impl Wake for SlotWaker {
 
 impl HandleTarget {
     /// Creates a target that appends to `partitions` round-robin. The logical writers are spread over `lanes`
-    /// lanes, each of which is one connection to each node. The calling thread must be the one that drives the load.
-    pub fn from_partitions(partitions: Vec<Partition>, lanes: u32) -> Self {
+    /// lanes, each of which is one connection to each node. A payload above `record_bytes` becomes a batch of records
+    /// of that size. The calling thread must be the one that drives the load.
+    pub fn from_partitions(partitions: Vec<Partition>, lanes: u32, record_bytes: usize) -> Self {
         let mut partitions = RoundRobin::new(partitions);
         HandleTarget::new(Box::new(move |tag, payload| {
+            let batch = if payload.len() > record_bytes {
+                payload.chunks(record_bytes).collect()
+            } else {
+                Batch::from(payload)
+            };
             Ok(match lanes {
-                0 | 1 => partitions.next().append(payload),
+                0 | 1 => partitions.next().append(batch),
                 // The low 32 bits of a tag identify the logical writer.
-                _ => partitions.next().on_lane(tag as u32 % lanes).append(payload),
+                _ => partitions.next().on_lane(tag as u32 % lanes).append(batch),
             })
         }))
     }
@@ -113,7 +119,10 @@ impl HandleTarget {
         let Some(future) = response else { return };
         let outcome = match Pin::new(future).poll(&mut Context::from_waker(waker)) {
             Poll::Pending => return,
-            Poll::Ready(Ok(_)) => Outcome::Acked,
+            Poll::Ready(Ok(appended)) => match appended.result() {
+                Ok(_) | Err(NoResult::NoStateMachine) => Outcome::Acked,
+                Err(_) => Outcome::Unknown,
+            },
             Poll::Ready(Err(error)) => outcome_of(&error),
         };
         self.results.push(RecordResult { tag: *tag, outcome });

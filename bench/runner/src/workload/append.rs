@@ -56,6 +56,11 @@ pub struct Append {
     pub pace: Pace,
     /// Length of each payload.
     pub payload_bytes: usize,
+    /// The number of records in each append, for [`AppendPath::Appends`] in a closed loop. It must divide the number of
+    /// records in flight.
+    pub batch_records: u32,
+    /// Whether the nodes apply the records to a state machine, which returns a result for each.
+    pub has_state_machine: bool,
     /// The number of partitions, which are written round-robin.
     pub partitions: u32,
     /// The number of connections from each worker to each node, for [`AppendPath::Appends`]. `None` means one per
@@ -75,6 +80,8 @@ impl Append {
             path: AppendPath::Appends,
             pace,
             payload_bytes,
+            batch_records: 1,
+            has_state_machine: false,
             partitions: 1,
             connections: None,
             workers: 1,
@@ -93,7 +100,7 @@ impl Append {
         if self.path == AppendPath::Threads && run.start_at.is_some() {
             return Err(BenchError::Options("--threads cannot be combined with --start-at".into()));
         }
-        let mut driver = LoadDriver::new(self.pace, self.payload_bytes)?;
+        let mut driver = self.driver(0)?;
         let mut shape =
             Shape { partitions: self.partitions.into(), ..load_shape(self.pace, self.payload_bytes, &[]) };
         if self.retention_bytes != RETENTION_BYTES {
@@ -104,10 +111,17 @@ impl Append {
         if self.workers > 1 {
             shape.parameters.insert("workers".into(), self.workers.to_string());
         }
+        if self.batch_records > 1 {
+            shape.parameters.insert("batch".into(), self.batch_records.to_string());
+        }
+        if self.has_state_machine {
+            shape.parameters.insert("state_machine".into(), "counter".into());
+        }
         let requirements = LogRequirements {
             partitions: self.partitions,
             bytes: self.retention_bytes,
             uses_retention: true,
+            has_state_machine: self.has_state_machine,
         };
         if let (AppendPath::Inline | AppendPath::Baseline { .. }, DeploymentSpec::Embedded(config)) =
             (self.path, run.deployment)
@@ -144,8 +158,7 @@ impl Append {
                 let pace = self.pace.worker_share(worker, self.workers);
                 let connections = Some(self.connections());
                 let worker_options = Append { pace, connections, ..*self };
-                let driver = LoadDriver::new(worker_options.pace, self.payload_bytes)?
-                    .with_seed(seed ^ u64::from(worker) << 32);
+                let driver = self.driver(worker)?.with_seed(seed ^ u64::from(worker) << 32);
                 if let Some(writers) = &shared_writers {
                     let mut target: Box<dyn Target> = Box::new(HandleTarget::from_writers(writers.clone()));
                     wait_ready(&mut *target, self.payload_bytes)?;
@@ -161,6 +174,18 @@ impl Append {
         system.close().map(|()| report)
     }
 
+    /// Returns the driver of worker number `worker`. It sends one payload for each append, which the target divides
+    /// into records.
+    fn driver(&self, worker: u32) -> Result<LoadDriver, BenchError> {
+        let appends = match self.pace {
+            Pace::Closed { writers } => Pace::Closed { writers: writers / self.batch_records },
+            open => open,
+        };
+        let append_bytes = self.payload_bytes.saturating_mul(self.batch_records as usize);
+        let driver = LoadDriver::new(appends.worker_share(worker, self.workers), append_bytes)?;
+        Ok(driver.with_batches_of(self.batch_records))
+    }
+
     fn validate(&self, deployment: &DeploymentSpec<'_>) -> Result<(), BenchError> {
         let invalid = |message: &str| Err(BenchError::Options(message.to_owned()));
         if !(1..=tidelog_types::limits::PARTITIONS_MAX).contains(&self.partitions.into()) {
@@ -172,7 +197,17 @@ impl Append {
         if !(1..=WORKERS_MAX.min(self.pace.in_flight_max().max(1))).contains(&self.workers) {
             return invalid("--workers must be 1 to 256, and at most the number of records in flight");
         }
+        let is_divisible =
+            matches!(self.pace, Pace::Closed { writers } if writers.is_multiple_of(self.batch_records));
+        if self.batch_records != 1 && !(self.path == AppendPath::Appends && is_divisible) {
+            return invalid("--batch needs --pipelined, and must divide the number of records in flight");
+        }
         match (self.path, self.pace, deployment) {
+            (AppendPath::Inline | AppendPath::Baseline { .. }, ..) | (.., DeploymentSpec::Cluster { .. })
+                if self.has_state_machine =>
+            {
+                invalid("--state-machine cannot be combined with --cluster, --inline or --baseline")
+            }
             (AppendPath::Threads | AppendPath::Inline | AppendPath::Baseline { .. }, ..)
                 if self.workers > 1 =>
             {
@@ -292,6 +327,7 @@ impl Append {
             _ => Box::new(HandleTarget::from_partitions(
                 partitions,
                 if is_remote { self.connections() } else { 1 },
+                self.payload_bytes,
             )),
         };
         wait_ready(&mut *target, self.payload_bytes)?;

@@ -60,6 +60,7 @@ impl Failover {
             partitions: 1,
             bytes: RETENTION_BYTES,
             uses_retention: true,
+            has_state_machine: false,
         })?;
         let partition = &system.partitions[0];
         let nodes = processes(&system);

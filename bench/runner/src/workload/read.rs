@@ -63,6 +63,7 @@ impl Read {
             partitions: 1,
             bytes: self.log_bytes(run),
             uses_retention: false,
+            has_state_machine: false,
         })?;
         let options = self.prepare_log(run, &system)?;
         let records_per_read = options.records_per_read;

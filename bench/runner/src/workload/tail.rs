@@ -53,6 +53,7 @@ impl Tail {
             partitions: 1,
             bytes: RETENTION_BYTES,
             uses_retention: true,
+            has_state_machine: false,
         })?;
         let partition = &system.partitions[0];
         let follower = if self.follower { Some(find_follower(&system)?) } else { None };

@@ -67,6 +67,20 @@ fn measure(mut run: Run<'_>, workload: impl Fn(&Run<'_>) -> Result<Report, Bench
 }
 
 #[test]
+fn batches_count_as_their_records_and_get_results() {
+    let (_dir, config) = small_config();
+    let append = Append {
+        pace: Pace::Closed { writers: 14 },
+        batch_records: 7,
+        has_state_machine: true,
+        ..CLOSED_LOOP
+    };
+    let run = short_run(DeploymentSpec::Embedded(&config));
+    assert_eq!(measure(run, |run| append.run(run)).records % 7, 0);
+    assert!(matches!(Append { batch_records: 4, ..append }.run(&run), Err(BenchError::Options(_))));
+}
+
+#[test]
 fn append_works_through_every_embedded_api() {
     let (_dir, config) = small_config();
     for (path, name) in [

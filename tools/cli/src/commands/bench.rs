@@ -6,6 +6,8 @@ mod node;
 mod report;
 mod workload;
 
+pub(super) use tidelog_runner::state_machines;
+
 use crate::failure::{Exit, Failure};
 use crate::progress::Bar;
 use crate::signals::sweep_on_interrupt;

@@ -68,6 +68,9 @@ pub(crate) struct Args {
     /// Give the WAL's segments their full size at any load. Only for `tidelog bench`
     #[arg(long, hide = true)]
     pub(crate) full_size_segments: bool,
+    /// Run a state machine that counts bytes on every partition. Only for `tidelog bench`
+    #[arg(long, hide = true)]
+    pub(crate) bench_state_machine: bool,
     /// Claim one feature level more than this version has. Only for upgrade tests
     #[arg(long, hide = true)]
     pub(crate) as_later_version: bool,
@@ -147,7 +150,8 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
     tracing::info!(directory = %config.node.data_dir.display(), "opening");
     tidelog_admin::set_log_source(logging::recent_lines);
     let started_at = crate::clock::now();
-    let engine = tidelog::open(config).wait().map_err(Failure::failed)?;
+    let state_machines = super::bench::state_machines(args.bench_state_machine);
+    let engine = tidelog::open_with(config, state_machines).wait().map_err(Failure::failed)?;
     let recovered_ms = u64::try_from(crate::clock::now().since(started_at).as_millis()).unwrap_or(u64::MAX);
     stop_handler.register(&engine);
     crate::systemd::supervise(engine.clone())?;

@@ -174,14 +174,25 @@ struct StartedCluster {
 }
 
 impl Launcher for CurrentExeLauncher {
-    fn launch(&self, config: &Config, nodes: u32) -> Result<Box<dyn Processes>, BenchError> {
+    fn launch(
+        &self,
+        config: &Config,
+        nodes: u32,
+        has_state_machine: bool,
+    ) -> Result<Box<dyn Processes>, BenchError> {
         let mut spec = local_nodes::free_addresses(nodes.into(), config.node.shards)
             .and_then(|addresses| {
                 local_nodes::cluster_spec("bench", addresses, config.node.shards, nodes.into())
             })
             .map_err(|error| BenchError::Target(error.to_string()))?;
-        spec.customize_command =
-            |command| local_nodes::configure_command(command.arg("--full-size-segments"));
+        spec.customize_command = match has_state_machine {
+            true => |command| {
+                local_nodes::configure_command(
+                    command.args(["--full-size-segments", "--bench-state-machine"]),
+                )
+            },
+            false => |command| local_nodes::configure_command(command.arg("--full-size-segments")),
+        };
         // A built-in profile may also set limits that have no key.
         let built_in_profiles = config::PROFILES.iter().map(|profile| profile.name.to_owned());
         spec.profiles = built_in_profiles.filter(|name| config.profile.contains(name)).collect();

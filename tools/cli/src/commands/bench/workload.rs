@@ -25,7 +25,8 @@ pub(crate) enum Workload {
   tidelog bench append --dir . --payload 1KiB --rate 20000
   tidelog bench append --dir . --closed 256 --set wal.sync=fdatasync --save b.json
   tidelog bench append --dir . --rate 1000.. --save sweep.json
-  tidelog bench append --dir . --nodes 3 --writer --pipelined 4096
+  tidelog bench append --dir . --nodes 3 --writer --pipelined 4096 --state-machine
+  tidelog bench append --dir . --nodes 3 --pipelined 4096 --batch 512 --payload 128B
   tidelog bench append --cluster 127.0.0.1:7101,127.0.0.1:7102 --pipelined 1024 --output json
   tidelog bench append --cluster db1:7101 --partitions 192 --workers 16 --rate 500000 --start-at 2027-01-05T12:00:00Z --save a.json
 
@@ -165,6 +166,12 @@ struct AppendPathArgs {
     /// Number of connections from each worker to each node. Default: one per writer with --closed, otherwise 4
     #[arg(long, value_name = "N", conflicts_with = "way", value_parser = clap::value_parser!(u32).range(1..=4096), help_heading = "Advanced")]
     connections: Option<u32>,
+    /// With --pipelined: number of records in each append. It must divide the number of records in flight
+    #[arg(long, value_name = "N", default_value_t = 1, conflicts_with = "way", requires = "pipelined", value_parser = clap::value_parser!(u32).range(1..=65_536))]
+    batch: u32,
+    /// Apply the records to a minimal state machine, and wait for the result of each
+    #[arg(long)]
+    state_machine: bool,
     /// Number of partitions over which the records are spread. Give each shard at least one
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=65_536))]
     partitions: u32,
@@ -197,6 +204,8 @@ impl AppendPathArgs {
             path,
             pace,
             payload_bytes,
+            batch_records: self.batch,
+            has_state_machine: self.state_machine,
             partitions: self.partitions,
             connections: self.connections,
             workers: self.workers,
@@ -243,7 +252,7 @@ pub(crate) struct AppendArgs {
     pipelined: Option<u32>,
     /// With --cluster: start measuring at this time, such as 2027-01-05T12:00:00Z. `tidelog bench report` combines the
     /// runs of several hosts that have the same start time. The run has one round, by default of 30 s
-    #[arg(long, value_name = "TIME", value_parser = flag::time, conflicts_with_all = ["rounds", "take_turns", "dir"], help_heading = "Advanced")]
+    #[arg(long, value_name = "TIME", value_parser = flag::time, conflicts_with_all = ["batch", "rounds", "take_turns", "dir"], help_heading = "Advanced")]
     start_at: Option<ReplicatedMs>,
     // How the records are appended.
     #[command(flatten)]
