@@ -322,7 +322,9 @@ impl Commits {
             })
     }
 
-    /// Returns the highest fencing token of a resource that was ever committed.
+    /// Returns the highest fencing token of a resource that was ever committed, or is
+    /// [quorum-durable](Self::durable_on_quorum). With seed 22041, a leader commits a token and its own removal at
+    /// once.
     fn highest_token(&self, partition: u64, resource: ResourceId) -> u64 {
         let abandoned = self.abandoned(partition).iter().map(|abandoned| &abandoned.log);
         let logs = self.logs.get(&partition).into_iter().chain(abandoned);
@@ -332,7 +334,10 @@ impl Commits {
             let skipped_tokens = skipped.filter(|fence| fence.resource == resource).map(|fence| fence.token);
             skipped_tokens.fold(CommittedLog::highest_token(&log.fences, resource), u64::max)
         };
-        logs.map(highest_in).max().unwrap_or(0)
+        let durable_fences = self.durable_on_quorum(partition).filter_map(|entry| entry.fence);
+        let durable_tokens =
+            durable_fences.filter(|fence| fence.resource == resource).map(|fence| fence.token);
+        logs.map(highest_in).chain(durable_tokens).max().unwrap_or(0)
     }
 
     /// Checks the rejection of a conditional append: the reported log end or fencing token must be correct.
