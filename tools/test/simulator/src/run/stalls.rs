@@ -159,13 +159,16 @@ mod tests {
     }
 
     /// Disks that hang occasionally cause no leader change, if each hang is shorter than half the stall timeout, and
-    /// shorter than the 150 ms after which a leader's disk lags. The batches have their default size, because a leader
-    /// that runs out of room hands over sooner. With `TIDELOG_TEST_ROUNDS=10` the test covers ten minutes of simulated
-    /// time.
+    /// shorter than the 150 ms after which a leader's disk lags. Only a leader that runs out of room hands over sooner,
+    /// which happens here if its disk hangs at the very end of a segment. With `TIDELOG_TEST_ROUNDS=10` the test covers
+    /// ten minutes of simulated time.
     #[test]
     #[ignore = "a search: `.ci/long` runs it"]
     fn short_stalls_cause_no_leader_change() {
+        /// The room below which an append may have to wait.
+        const LOW_ROOM_BYTES: usize = 4096;
         let mut stalls = 0;
+        let mut stalls_without_room = 0;
         let mut clusters = 0;
         for seed in 1..=2 * crate::test_rounds() {
             let mut run = Run::warmed_up(seed, crate::profile::Profile::use_default_settings);
@@ -179,19 +182,32 @@ mod tests {
                 let leader = testbed.checkers.leader(0).unwrap();
                 (leader, testbed.cluster.replica(leader, PartitionId(0)).unwrap().generation())
             };
-            let leadership_before = leadership(&run.testbed);
             let end = run.testbed.now() + 30 * SECOND;
             while run.testbed.now() < end {
                 let node = run.testbed.profile.nodes
                     [run.testbed.random.below(run.testbed.profile.nodes.len() as u64) as usize];
                 let stall = run.testbed.random.between((stall_min_ns, stall_max_ns));
+                let (leader, generation) = leadership(&run.testbed);
                 run.testbed.world.hang_disk(node, Duration::from_nanos(stall));
                 let pause = run.testbed.random.between((10_000_000, 500_000_000));
-                run.run_for(stall + pause).unwrap();
+                let resumes_at = run.testbed.now() + stall + pause;
+                let lacks_room = |testbed: &Testbed| {
+                    let process = testbed.cluster.nodes[&leader].process.as_ref().unwrap();
+                    process.shard().wal().is_some_and(|wal| wal.is_overdue() && wal.room() < LOW_ROOM_BYTES)
+                };
+                let lacked_room = run.run_until(resumes_at, lacks_room).unwrap();
+                run.run_until(resumes_at, |_| false).unwrap();
                 stalls += 1;
+                if leadership(&run.testbed) != (leader, generation) {
+                    assert!(lacked_room, "seed {seed}, after {stalls} stalls");
+                    stalls_without_room += 1;
+                }
             }
-            assert_eq!(leadership(&run.testbed), leadership_before, "seed {seed}, after {stalls} stalls");
         }
+        assert!(
+            stalls_without_room * 50 <= stalls,
+            "{stalls_without_room} leader changes in {stalls} stalls"
+        );
         assert!(stalls > 20 * clusters && clusters > 0, "{stalls} stalls in {clusters} clusters");
     }
 }
