@@ -21,6 +21,9 @@ use tidelog_types::{Clock, Monotonic, NodeId, PartitionId, filled};
 
 const SCAN_STEP_INTERVAL: Duration = Duration::from_millis(10);
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+/// How much later than its first peer a node may reach the others, beyond the channel timeout. The attempts to connect
+/// to each peer back off independently, by up to three seconds.
+const RECONNECT_TIME: Duration = Duration::from_secs(4);
 /// The number of reports in the sliding window over which ticks, writes and peers are evaluated.
 const WINDOW_REPORTS: usize = 10;
 /// An alarm is raised when slow ticks or slow writes take up this much of the window. It clears below half of this.
@@ -107,7 +110,7 @@ impl Monitor {
             scan: ReplicaScan::default(),
             catch_up: CatchUp::InProgress,
             catching_up_at: Monotonic(0),
-            leader_contact_time: 2 * options.replication.election_timeout,
+            leader_contact_time: options.replication.channel_timeout() + RECONNECT_TIME,
             next_scan_at: Monotonic(0),
             next_report_at: Monotonic(0),
             last_report: empty_report,
