@@ -358,23 +358,24 @@ impl Wal {
         }
     }
 
-    /// Checks, at most once a second, that the active segment has not been deleted, because the kernel would keep
-    /// accepting writes and fsyncs for a deleted file. This runs for each batch, and the owner of an idle WAL may call
-    /// it too.
+    /// Checks that the active segment has not been deleted, because the kernel would keep accepting writes and fsyncs
+    /// for a deleted file. It is checked once a second, and after each roll, since a busy WAL may leave it sooner. This
+    /// runs for each batch, and the owner of an idle WAL may call it too.
     #[inline]
     pub fn check_segment(&mut self, io: &mut dyn Io) {
         const CHECK_INTERVAL: Duration = Duration::from_secs(1);
         let shared = &mut self.shared;
-        if !shared.failed
-            && shared.segment_checked_at.take_if(|at| shared.clock.now >= at.after(CHECK_INTERVAL)).is_some()
-        {
-            let file = shared.active.file;
+        let file = shared.active.file;
+        let is_due = |(checked_file, checked_at): &mut (FileId, Monotonic)| {
+            *checked_file != file || shared.clock.now >= checked_at.after(CHECK_INTERVAL)
+        };
+        if !shared.failed && shared.last_segment_check.take_if(is_due).is_some() {
             shared.submit(io, PendingOp::CheckSegment(file), Op::Identify { file });
         }
     }
 
     fn on_segment_checked(&mut self, file: FileId, result: Result<Output, IoError>) {
-        self.shared.segment_checked_at = Some(self.shared.clock.now);
+        self.shared.last_segment_check = Some((file, self.shared.clock.now));
         // The error matters only if the segment is still active, because the WAL itself may have removed it otherwise.
         if let Err(error) = result
             && error.kind == IoErrorKind::NotFound

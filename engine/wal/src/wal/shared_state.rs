@@ -33,7 +33,7 @@ use crate::segment::sizing::SegmentSizing;
 use crate::segment::table::{SegmentFile, SegmentTable};
 use bytes::Bytes;
 use std::path::PathBuf;
-use tidelog_io::{Io, IoError, IoErrorKind, Op, Output};
+use tidelog_io::{FileId, Io, IoError, IoErrorKind, Op, Output};
 use tidelog_types::{
     Clock, Generation, Index, Lsn, Monotonic, PartitionId, Position, RecordHeader, RecordKind, record,
 };
@@ -80,8 +80,8 @@ pub(crate) struct SharedState {
     pub(super) failed: bool,
     /// Whether new entries are throttled until a segment rewrite catches up.
     pub(super) throttles_appends: bool,
-    /// The time of the last check that the active segment exists, or `None` while one is in flight.
-    pub(super) segment_checked_at: Option<Monotonic>,
+    /// The segment whose existence was checked last, and when. It is `None` while a check is in flight.
+    pub(super) last_segment_check: Option<(FileId, Monotonic)>,
     pub(super) events: Vec<WalEvent>,
     pub(super) stats: Stats,
     pub(super) slow: SlowBatches,
@@ -151,7 +151,7 @@ impl SharedState {
             idle_limits: IdleLimits::default(),
             failed: false,
             throttles_appends: false,
-            segment_checked_at: Some(clock.now),
+            last_segment_check: Some((first_segment.file, clock.now)),
             events: Vec::new(),
             stats: Stats::default(),
             slow: SlowBatches::default(),

@@ -3,7 +3,9 @@
 //! Each recovery begins a WAL epoch, which writes to new segments only. The WAL prepares the next segment in advance,
 //! so the last file is normally still empty.
 
-use crate::common::{DIR, ModelHarness, NODE, no_checkpoint_options, segments, tiny_options};
+use crate::common::{
+    DIR, ModelHarness, NODE, SyntheticHarness, no_checkpoint_options, segments, tiny_options,
+};
 use std::time::Duration;
 use tidelog_io::{Foreground, Op};
 use tidelog_wal::{BatchDefect, OpenError, Options};
@@ -136,4 +138,18 @@ fn segment_restored_to_older_state_is_detected() {
         Err(OpenError::Corrupt(_) | OpenError::BatchesLost { .. }) => {}
         other => panic!("{other:?}"),
     }
+}
+
+/// Seed 22716 of the simulator: the WAL left the deleted segments between two of its periodic checks.
+#[test]
+fn busy_wal_fails_when_it_rolls_into_a_deleted_segment() {
+    let mut harness = SyntheticHarness::new(1, SyntheticHarness::options(256 << 10), |_, _| 5000);
+    harness.idle_secs(1);
+    // This append triggers a check, so the next periodic one is a second away.
+    harness.write([0]);
+    let deleted_at = harness.world.clock(NODE).now;
+    harness.files(".wal").iter().for_each(|path| assert!(harness.world.remove(NODE, path)));
+    (0..60).for_each(|_| harness.write([0]));
+    assert!(harness.world.clock(NODE).now.since(deleted_at) < Duration::from_secs(1));
+    assert!(harness.has_failed);
 }
