@@ -10,9 +10,11 @@ pub(crate) struct RecordCounter(pub(crate) u64);
 
 impl StateMachine for RecordCounter {
     fn apply(&mut self, batch: &[Entry<'_>], results: &mut Results) -> Result<()> {
-        for (offset, _) in batch.iter().flat_map(Entry::records_with_offsets) {
-            self.0 += 1;
-            results.set(offset, self.0.to_le_bytes());
+        for entry in batch {
+            for offset in entry.offsets {
+                self.0 += 1;
+                results.set(offset, self.0.to_le_bytes());
+            }
         }
         Ok(())
     }

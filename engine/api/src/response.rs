@@ -20,7 +20,7 @@ use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
-use tidelog_protocol::{Appended, Reply, RequestError, Response};
+use tidelog_protocol::{Appended, NoResult, RecordResults, Reply, RequestError, Response};
 use tidelog_types::{Monotonic, Offsets};
 
 type RequestResult = Result<Reply, Error>;
@@ -229,6 +229,15 @@ impl Responder {
         }
         let Appended { offsets, position, .. } = appended;
         let mut results = appended.into_results();
+        if self.request_count == 1 {
+            // Move the results, instead of searching for the end of the request's share.
+            let next_reply = || {
+                let results =
+                    std::mem::replace(&mut results, RecordResults::missing(NoResult::NoStateMachine));
+                Ok(Reply::Appended { offsets, position, results })
+            };
+            return self.store(next_reply, arrived_at, |waker| wakers.push(waker));
+        }
         let records_per_request = (offsets.end.0 - offsets.start.0) / u64::from(self.request_count);
         let mut end = offsets.start;
         let next_reply = || {
@@ -633,8 +642,7 @@ mod tests {
                 let offset = Offset(next_offset);
                 next_offset += u64::from(group.request_count());
                 let offsets = Offsets::new(offset, group.request_count());
-                let results =
-                    tidelog_protocol::RecordResults::missing(tidelog_protocol::NoResult::NoStateMachine);
+                let results = RecordResults::missing(NoResult::NoStateMachine);
                 group.acknowledge_each(
                     Appended::new(offsets, tidelog_types::Position::ZERO, results),
                     &mut Vec::new(),

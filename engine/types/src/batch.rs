@@ -93,6 +93,7 @@ impl BatchHead {
     }
 
     /// Returns the records of `payload`. The iterator ends early if the payload does not pass [`Self::check`].
+    #[inline]
     pub fn records(self, payload: &[u8]) -> BatchRecords<'_> {
         BatchRecords { head: self, remaining_records: self.count, unread_payload: payload }
     }
@@ -134,6 +135,7 @@ impl<'a> Iterator for BatchRecords<'a> {
 
 /// Reads a LEB128 length and returns it with the remaining bytes. The length has at most four bytes, which is enough
 /// for any payload.
+#[inline]
 fn read_length(bytes: &[u8]) -> Option<(usize, &[u8])> {
     let mut len = 0;
     for (i, byte) in bytes.iter().take(4).enumerate() {

@@ -88,6 +88,7 @@ impl RangeBounds<Offset> for Offsets {
 impl IntoIterator for Offsets {
     type Item = Offset;
     type IntoIter = core::iter::Map<core::ops::Range<u64>, fn(u64) -> Offset>;
+    #[inline]
     fn into_iter(self) -> Self::IntoIter {
         (self.start.0..self.end.0).map(Offset)
     }

@@ -1035,6 +1035,7 @@ impl<'a, P: AsRef<[u8]>> BufferReader<'a, P> {
     }
 
     /// Consumes one record, and returns its header, the buffer that contains its payload, and the payload.
+    #[inline]
     fn next_record(&mut self) -> Result<(RecordHeader, &'a P, &'a [u8]), RecordError> {
         let header = RecordHeader::decode(self.rest)?;
         // Most records lie in a single buffer.

@@ -330,13 +330,15 @@ impl<'a> Entry<'a> {
     }
 
     /// The records, in the order of their offsets.
+    #[inline]
     pub fn records(&self) -> impl Iterator<Item = &'a [u8]> + use<'a> {
         self.head.records(self.payload)
     }
 
     /// The records, each with the offset under which its result is [set](Results::set).
+    #[inline]
     pub fn records_with_offsets(&self) -> impl Iterator<Item = (Offset, &'a [u8])> + use<'a> {
-        self.offsets.into_iter().zip(self.records())
+        (self.offsets.start.0..self.offsets.end.0).map(Offset).zip(self.records())
     }
 
     /// The position of a state after it has applied this entry.
@@ -403,7 +405,7 @@ impl Results {
         self.bytes.clear();
         self.bytes.shrink_to(RETAINED_RESULT_BYTES);
         self.ranges.clear();
-        self.ranges.extend((0..offsets.len()).map(|_| Ok(0..0)));
+        self.ranges.resize(offsets.len() as usize, Ok(0..0)); // at most the records of a batch
     }
 
     /// Returns the results of the records at these offsets, if they belong to this batch.
