@@ -1,25 +1,19 @@
-"""The performance goals that docs/reference/benchmarks.md defines, and the table of their results."""
+"""The guards against regressions that docs/reference/benchmarks.md defines, and the table of their results."""
 
 import copy
-import dataclasses
 import json
 import math
 from statistics import median
 
 from entries import entry, info, markdown, run_interleaved, save, save_reports, table
-from systems import MIB, Cell, Failure, builds, competitors, disk_reads, embedded, loopback, round_trips, tidelog
+from systems import Cell, Failure, builds, competitors, embedded, round_trips, tidelog
 
 DISK, FAST = 'disk', 'ram-disk'
-IN_FLIGHT = 4096
 # A round of one second would give a tail only 20 latencies.
 TAIL_ROUND_FACTOR = 2
-SCAN_PAYLOAD = 1024
 
 RATE = 'records/s', lambda measured: measured['records_per_s']
 P50 = 'µs', lambda measured: measured['latency_us']['p50']
-CPU = 'µs', lambda measured: measured['cpu_us_per_record']
-SCANNED = 'MiB/s', lambda measured: measured['records_per_s'] * SCAN_PAYLOAD / MIB
-READ = 'bytes per byte', lambda measured: measured['metrics'].get('disk_read_bytes_per_payload_byte', math.nan)
 WRITTEN = 'bytes per byte', lambda measured: measured.get('disk_bytes_per_payload_byte', math.nan)
 GAP = 'ms', lambda measured: measured['metrics']['gap_ms']
 
@@ -86,27 +80,27 @@ class Goals:
         self.reports += [dict(each.report(each), on=self.name, cell=str(each.cell)) for each in entries]
         print(self.tables[-1], flush=True)
 
-    def compare_with(self, cell, competitor, *sides, plot=False):
-        """Each side maps builds to entries. Returns the results of each side relative to the competitor, or else to the baseline."""
+    def compare_with(self, cell, competitor, own_entries, plot=False):
+        """`own_entries` maps Tidelog's builds to entries. Returns their results and the baseline's, relative to the competitor."""
         variants = competitors(self.options, cell)
-        others = {column: entry(self.options, cell, name, variants[name]) for column, name in dict(competitor=competitor, baseline='baseline').items() if name}
-        self.run(*(each for side in sides for each in side.values()), *others.values())
+        base, baseline = (entry(self.options, cell, name, variants[name]) for name in (competitor, 'baseline'))
+        entries = own_entries | dict(competitor=base, baseline=baseline)
+        self.run(*entries.values())
         if plot:
-            self.plotted += [each.report(sides[0]['tidelog']) for each in (sides[0]['tidelog'], *others.values())]
-        base = others.get('competitor', others['baseline'])
-        return [{name: result(RATE, each, None if each is base else base) for name, each in (side | others).items()} for side in sides]
+            self.plotted += [each.report(entries['tidelog']) for each in (entries['tidelog'], base, baseline)]
+        return {name: result(RATE, each, None if each is base else base) for name, each in entries.items()}
 
-    def closed_loop(self, nodes, writers, competitor):
-        cell = Cell('append', nodes, writers, 1024)
-        return self.compare_with(cell, competitor, self.bench(cell), plot=True)[0]
+    def closed_loop(self, writers, competitor):
+        cell = Cell('append', 1, writers, 1024)
+        return self.compare_with(cell, competitor, self.bench(cell), plot=True)
 
     def p1(self):
         cell = Cell('append', 1, 1, 1024)
         tidelog_entries = {name: entry(self.options, cell, name, [(embedded, drivers, 'local-log', 'threads=1')]) for name, _, drivers in self.builds if drivers}
-        yield '`LocalLog`, one blocking writer ÷ raft-engine', RATE, at_least(self.by_device(0.9, 1.05)), *self.compare_with(cell, 'raft-engine', tidelog_entries)
+        yield '`LocalLog`, one blocking writer ÷ raft-engine', RATE, at_least(self.by_device(0.9, 1.05)), self.compare_with(cell, 'raft-engine', tidelog_entries)
 
     def p2(self):
-        yield 'one node, W=256 ÷ raft-engine with batches', RATE, at_least(self.by_device(1.1, 1.25)), self.closed_loop(1, 256, 'raft-engine-batched')
+        yield 'one node, W=256 ÷ raft-engine with batches', RATE, at_least(self.by_device(1.1, 1.25)), self.closed_loop(256, 'raft-engine-batched')
 
     def p9(self):
         if self.name != FAST:
@@ -122,23 +116,6 @@ class Goals:
         self.run(*tidelog_entries.values())
         no_regression = 'kept', lambda results: all(score(results['tidelog']) <= measurement['value']['max'] for measurement in results.values())
         yield 'fail-over after a kill', GAP, no_regression if len(tidelog_entries) > 1 else None, {name: result(GAP, tidelog_entries[name]) for name in tidelog_entries}
-
-    def s2(self):
-        cell = Cell('append', 3, IN_FLIGHT, 128, pipelined=True)
-        yield 'three nodes, pipelined, 128 B ÷ baseline', RATE, at_least(self.by_device(0.7, None)), *self.compare_with(cell, None, self.bench(cell))
-
-    def s3(self):
-        cell = Cell('append', 3, 1, 1024)
-        yield 'three nodes, one blocking writer ÷ raft-rs', RATE, at_least(1.0), *self.compare_with(cell, 'raft-rs', self.bench(cell, '--threads'), plot=True)
-
-    def s4(self):
-        # By default a follower retains 64 MiB of each partition, which would fill the RAM disk.
-        flags = self.by_device((), ('--set', 'retention.follower_bytes=16KiB'))
-        # Only the first build of --also takes part, because the files of more builds would not fit on the RAM disk.
-        subject, *bases = list(self.bench(Cell('append', 3, IN_FLIGHT, 1024, partitions=4000, pipelined=True), *flags).values())[:2]
-        self.run(subject, *bases)
-        results = {'tidelog': result(CPU, subject, *bases)} | {each.name: result(CPU, each) for each in bases}
-        yield 'CPU time per record, 4,000 partitions' + ''.join(f' ÷ {each.name}' for each in bases), CPU, at_most(0.55) if bases else None, results
 
     def s5(self):
         cell = Cell('append', 3, 256, 128, pipelined=True)
@@ -163,19 +140,6 @@ class Goals:
         target = '≤ one round trip', lambda results: score(results['tidelog']) <= score(round_trip)
         yield 'a tail at a follower: p50 minus that at the leader', P50, target, {name: excess(P50, followers[name], leaders[name]) for name in leaders}
 
-    def s8(self):
-        cell = Cell('scan', 3, 1, SCAN_PAYLOAD)
-        # An older build has no --stream. Its plain scan equals a reader that does not read ahead.
-        single = self.bench(cell) | {'tidelog': self.current(cell, 'tidelog', '--stream')}
-        ten = self.current(dataclasses.replace(cell, writers=10), 'tidelog, ten readers', '--stream')
-        limits = [entry(self.options, cell, name, [(function,)]) for name, function in (('disk', disk_reads), ('loopback', loopback))]
-        self.run(*single.values(), ten, *limits)
-        slower = list(map(min, *(series(SCANNED, each) for each in limits)))
-        results = {name: summary([each], series(SCANNED, each), slower) for name, each in single.items()} | {'baseline': summary(limits, slower)}
-        yield 'one reader of old records ÷ the slower of disk and loopback', SCANNED, at_least(0.7), results
-        per_scan = summary([ten, single['tidelog']], [10 * value for value in series(READ, ten)], series(READ, single['tidelog']))
-        yield 'disk bytes read per scan: ten readers ÷ one', READ, at_most(1.5), {'tidelog': per_scan}
-
     def s9(self):
         if self.name != FAST:
             return
@@ -187,11 +151,9 @@ class Goals:
         yield 'the same: p50 minus that without `wal.padding_delay`', P50, at_most(100), {'tidelog': excess(P50, [tidelog_entries['tidelog']], undelayed)}
 
     def plots(self):
-        """The workloads that the plots need and no goal covers."""
+        """The workloads that the plot needs and no goal covers."""
         for writers, competitor in self.by_device([(1, 'raft-engine'), (16, 'raft-engine-batched')], []):
-            yield f'one node, W={writers} ÷ {competitor}', RATE, None, self.closed_loop(1, writers, competitor)
-        for writers in 16, 256:
-            yield f'three nodes, W={writers} ÷ raft-rs', RATE, None, self.closed_loop(3, writers, 'raft-rs')
+            yield f'one node, W={writers} ÷ {competitor}', RATE, None, self.closed_loop(writers, competitor)
 
     def rows(self, goal):
         for load, figure, target, results in getattr(self, goal.lower())():
@@ -199,8 +161,7 @@ class Goals:
             yield dict(goal=goal, load=load, device=self.name, unit=figure[0], target=target and target[0], met=met, results=results)
 
 
-# complete.py measures S1, and `cargo xtask cost` measures S6.
-NAMES = ['S2', 'S3', 'S4', 'S5', 'S7', 'S8', 'S9', 'P1', 'P2', 'P9', 'P10', 'plots']
+NAMES = ['S5', 'S7', 'S9', 'P1', 'P2', 'P9', 'P10', 'plots']
 
 
 def format_result(measurement):

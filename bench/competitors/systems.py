@@ -2,10 +2,8 @@
 
 import contextlib
 import dataclasses
-import itertools
 import json
 import math
-import mmap
 import os
 import select
 import signal
@@ -19,7 +17,7 @@ from pathlib import Path
 # Tidelog's default segment size, and the size of its smallest WAL batch.
 SEGMENT_BYTES, BATCH_BYTES_MIN = 64 << 20, 8192
 START_SECONDS_MAX = 120
-MIB, SCAN_MIB = 1 << 20, 256
+MIB = 1 << 20
 
 
 class Failure(Exception):
@@ -28,7 +26,7 @@ class Failure(Exception):
 
 @dataclasses.dataclass(frozen=True)
 class Cell:
-    """A workload. `operation` is append, failover, tail, scan, a read consistency level, or a consistent core operation.
+    """A workload. `operation` is append, failover, tail, a read consistency level, or a consistent core operation.
 
     `rate` makes it open-loop."""
 
@@ -115,8 +113,7 @@ def free_addresses(count):
 
 def bench_command(system_run, rounds, program, *flags):
     cell = system_run.cell
-    commands = dict(append=['append', '--partitions', cell.partitions], failover=['failover'], tail=['tail', '--tails', cell.writers],
-                    scan=['read', '--scan', f'{SCAN_MIB}MiB'])
+    commands = dict(append=['append', '--partitions', cell.partitions], failover=['failover'], tail=['tail', '--tails', cell.writers])
     words = commands.get(cell.operation, ['read', '--consistency', cell.operation])
     words += ['--rate', cell.rate] if cell.rate else ['--pipelined' if cell.pipelined else '--closed', cell.writers]
     words += ['--nodes', cell.nodes] * (cell.nodes > 1) + ['--payload', cell.payload, *flags, *(system_run.options.flags or ())]
@@ -136,12 +133,12 @@ def embedded(system_run, program, *words):
     return dict(rounds=[system_run.result(*system_run.driver(*words, program=program, dir='data'))])
 
 
-def replicated(system_run, name, setting):
+def replicated_baseline(system_run, setting):
     """The writers of a pipelined load are inside the leader's process."""
 
     def node(id, followers=''):
         (system_run.dir / str(id)).mkdir()
-        return system_run.driver(f'{name}-node', setting, id=id, dir=id, followers=followers, inside=str(system_run.cell.pipelined).lower())
+        return system_run.driver('baseline-node', setting, id=id, dir=id, followers=followers, inside=str(system_run.cell.pipelined).lower())
 
     leader = node(1, ','.join(map(system_run.ready, [system_run.serve(*node(2)), system_run.serve(*node(3))])))
     load = leader if system_run.cell.pipelined else system_run.driver('client', leader=system_run.ready(system_run.serve(*leader)))
@@ -170,52 +167,6 @@ def fio(system_run):
     latency = {name: value / 1000 for name, value in dict(nanos, max=write['clat_ns']['max']).items()}
     measured = dict(seconds=write['runtime'] / 1000, records=write['total_ios'] * writers, records_per_s=write['iops'] * writers)
     return dict(rounds=[dict(measured, latency_us=latency)])
-
-
-def transfer(system_run, receive):
-    """Calls `receive` repeatedly, which returns the bytes that it received. The report counts them as records of the cell's size."""
-    def repeat(seconds):
-        begin, size, micros = time.monotonic(), 0, []
-        while (now := time.monotonic()) - begin < seconds:
-            size += receive()
-            micros.append((time.monotonic() - now) * 1e6)
-        return now - begin, size // system_run.cell.payload, sorted(micros)
-
-    repeat(system_run.warmup)
-    started_ms = round(time.time() * 1000)
-    seconds, records, micros = repeat(system_run.seconds)
-    latency = {f'p{share}': micros[len(micros) * share // 100] for share in (50, 90, 99)}
-    return dict(rounds=[dict(started_ms=started_ms, seconds=seconds, records=records, records_per_s=records / seconds, latency_us=latency)])
-
-
-def disk_reads(system_run):
-    """Sequential direct reads of 1 MiB, one at a time, from a written file as large as a scan."""
-    # Direct I/O needs an aligned buffer.
-    buffer = system_run.enter_context(mmap.mmap(-1, MIB))
-    buffer.write(os.urandom(MIB))
-    file = os.open(system_run.dir / 'file', os.O_RDWR | os.O_CREAT | os.O_DIRECT, 0o600)
-    system_run.callback(os.close, file)
-    for _ in range(SCAN_MIB):
-        os.write(file, buffer)
-    os.fsync(file)
-    offsets = itertools.cycle(range(0, SCAN_MIB * MIB, MIB))
-    return transfer(system_run, lambda: os.preadv(file, [buffer], next(offsets)))
-
-
-def loopback(system_run):
-    """One TCP stream of 1 MiB writes between two threads."""
-    data = os.urandom(MIB)
-
-    def send(address):
-        # The receiver ends the stream by closing its socket.
-        with contextlib.suppress(ConnectionError), socket.create_connection(address) as sender:
-            while True:
-                sender.sendall(data)
-
-    server, buffer = system_run.enter_context(socket.create_server(('127.0.0.1', 0))), bytearray(MIB)
-    threading.Thread(target=send, args=[server.getsockname()], daemon=True).start()
-    receiver = system_run.enter_context(server.accept()[0])
-    return transfer(system_run, lambda: receiver.recv_into(buffer, MIB, socket.MSG_WAITALL))
 
 
 def round_trips(system_run):
@@ -260,9 +211,8 @@ def competitors(options, cell):
     if cell.nodes == 3:
         # Large batches gain most when they overlap.
         depths = (2, 4) if cell.writers * cell.payload >= 512 << 10 else (1, 2)
-        baseline = {'baseline': [(replicated, 'baseline', f'depth={depth}') for depth in depths]}
-        raft = [(replicated, 'raft-rs', f'threads={threads}') for threads in (1, 2)]
-        return baseline if cell.pipelined else {'raft-rs': raft, 'etcd': [(etcd,)], **baseline}
+        baseline = {'baseline': [(replicated_baseline, f'depth={depth}') for depth in depths]}
+        return baseline if cell.pipelined else {'etcd': [(etcd,)], **baseline}
     # With one writer, a batch has one record and needs one thread.
     many = cell.writers > 1
     return {
@@ -275,4 +225,4 @@ def competitors(options, cell):
 
 
 OPERATIONS = {'append': ['append'], 'read': ['linearizable', 'stale']}
-COMPETITORS = 'raft-engine', 'raft-engine-batched', 'raft-rs', 'etcd', 'baseline', 'fio', 'tidelog-threads'
+COMPETITORS = 'raft-engine', 'raft-engine-batched', 'etcd', 'baseline', 'fio', 'tidelog-threads'

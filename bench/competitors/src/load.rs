@@ -152,8 +152,8 @@ where
     meter.finish(samples)
 }
 
-/// Benchmarks a cluster of the baseline or of raft-rs, with one connection per writer to the `leader`. Each frame
-/// carries one record, and an empty frame acknowledges it.
+/// Benchmarks a cluster of the baseline, with one connection per writer to the `leader`. Each frame carries one
+/// record, and an empty frame acknowledges it.
 pub fn run_clients(args: &Args) -> Result<()> {
     let writers: usize = args.get("writers")?;
     let mut payloads = Payloads::new(args.get("payload")?)?;

@@ -13,7 +13,6 @@ mod load;
 mod local_log;
 mod meter;
 mod raft_log;
-mod raft_rs;
 
 use std::process::ExitCode;
 use std::str::FromStr;
@@ -54,7 +53,6 @@ fn main() -> ExitCode {
         Some("local-log-futures") => local_log::futures(&args),
         Some("local-log-fill") => local_log::fill(&args),
         Some("local-log-open") => local_log::reopen(&args),
-        Some("raft-rs-node") => raft_rs::node(&args),
         Some("client") => load::run_clients(&args),
         Some("etcd") => etcd::load(&args),
         _ => {

@@ -15,12 +15,12 @@ pub const RETAIN_MIB: u64 = 128;
 /// How often a background thread checks whether the log has grown beyond `RETAIN_MIB`.
 pub const PURGE_INTERVAL: Duration = Duration::from_millis(20);
 // The values of the `sync` argument of `Engine::write`.
-pub const FSYNC: bool = true;
+const FSYNC: bool = true;
 const NO_FSYNC: bool = false;
 
 /// Tells raft-engine the type of the entries.
 #[derive(Clone)]
-pub struct Entries;
+struct Entries;
 
 impl MessageExt for Entries {
     type Entry = Entry;
@@ -33,7 +33,7 @@ impl MessageExt for Entries {
 /// Opens an engine in `dir` that is configured like Tidelog: it starts with three prefilled files, and recycles old
 /// files. That makes its fsyncs cheaper than with the defaults. Compression is off, because the payloads are
 /// incompressible.
-pub fn open(args: &Args) -> Result<Arc<Engine>> {
+fn open(args: &Args) -> Result<Arc<Engine>> {
     let engine = Engine::open(Config {
         dir: args.get("dir")?,
         batch_compression_threshold: ReadableSize(0),
