@@ -282,7 +282,8 @@ impl Testbed {
 
     /// Randomly changes the zone, retention or address with which a node is about to start. The first node keeps its
     /// address, so that every node's seed list has at least one correct entry. No address changes while the others
-    /// reject the first node, because they cannot find each other through it then (invariant 38).
+    /// may reject the first node, because they cannot find each other through it then (invariant 38). With seed 23098,
+    /// it awaits its admission after a wipe.
     fn randomize_node_config(&mut self, id: u64) {
         let is_bootstrapped = |node: &u64| self.identities().is_bootstrapped(*node);
         if !self.cluster.node_configs.randomize || !self.profile.nodes.iter().all(is_bootstrapped) {
@@ -298,8 +299,10 @@ impl Testbed {
             configs.short_retention.insert(id);
             self.fault_counts.record("restarts: with another retention");
         }
+        let may_be_rejected =
+            |node: u64| self.impostors.contains(node) || self.cluster.joined.contains(&node);
         let has_common_seed =
-            self.profile.nodes.first().is_some_and(|first| *first != id && !self.impostors.contains(*first));
+            self.profile.nodes.first().is_some_and(|first| *first != id && !may_be_rejected(*first));
         if configs.use_host_names && has_common_seed && self.random.coin() {
             configs.rename(&self.world, id);
             self.fault_counts.record("restarts: with another address");
