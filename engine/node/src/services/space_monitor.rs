@@ -26,6 +26,8 @@ pub(crate) struct SpaceMonitor {
     /// The start time of the query in flight.
     query_started_at: Option<Monotonic>,
     next_query_at: Monotonic,
+    /// The time from which the next query is due if the shard has begun to wait for space since the last one.
+    early_query_at: Monotonic,
     last_report: Option<Space>,
     /// Whether `SpaceLow` was published and still applies.
     is_low: bool,
@@ -38,10 +40,12 @@ pub(crate) struct SpaceMonitor {
 impl SpaceMonitor {
     /// Returns whether the file system must be queried now. `needs_space` tells whether the WAL is full or waiting for
     /// space.
-    pub(crate) fn begin_query(&mut self, now: Monotonic, needs_space: impl FnOnce() -> bool) -> bool {
+    pub(crate) fn begin_query(&mut self, now: Monotonic, needs_space: impl Fn() -> bool) -> bool {
         self.query_started_at.take_if(|started_at| now.since(*started_at) >= QUERY_TIMEOUT);
-        let is_due = self.query_started_at.is_none() && now >= self.next_query_at;
+        let is_due = self.query_started_at.is_none()
+            && (now >= self.next_query_at || now >= self.early_query_at && needs_space());
         if is_due {
+            self.early_query_at = now.after(QUERY_INTERVAL_SHORT);
             self.query_started_at = Some(now);
             self.next_query_at = now.after(if needs_space() { QUERY_INTERVAL_SHORT } else { QUERY_INTERVAL });
         }
@@ -138,6 +142,15 @@ mod tests {
         assert!(space.begin_query(at(60), || true));
         space.end_query();
         assert_eq!(space.deadline(), Some(at(60).after(QUERY_INTERVAL_SHORT)));
+    }
+
+    /// Seed 23382: a disk that became full just after a query was not queried again for five seconds.
+    #[test]
+    fn query_is_due_early_once_space_is_needed() {
+        let mut space = SpaceMonitor::default();
+        assert!(space.begin_query(at(0), || false));
+        space.end_query();
+        assert!(!space.begin_query(at(1), || false) && space.begin_query(at(1), || true));
     }
 
     #[test]

@@ -87,7 +87,7 @@ impl DiskWatch {
     }
 
     /// Asks the file system for its free space if that is due, and returns whether it asked.
-    fn query_space(&mut self, io: &mut dyn Io, now: Monotonic, needs_space: impl FnOnce() -> bool) -> bool {
+    fn query_space(&mut self, io: &mut dyn Io, now: Monotonic, needs_space: impl Fn() -> bool) -> bool {
         let is_due = self.space.begin_query(now, needs_space);
         if is_due {
             io.submit(IoTag::engine(SPACE_QUERY_ID), self.options.data_dir.free_space());
