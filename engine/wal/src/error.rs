@@ -213,6 +213,8 @@ pub struct Finding {
     pub spans: Vec<Span>,
     /// The quarantine file that holds a copy of the batch's bytes.
     pub quarantined: Option<PathBuf>,
+    /// If the batch's contents are unknown, a read error at or after it that may have hidden them.
+    pub read_error: Option<IoError>,
 }
 
 impl core::fmt::Display for Finding {
@@ -246,6 +248,9 @@ impl core::fmt::Display for Finding {
             && matches!(self.classification, Classification::Corrupt | Classification::Unknown)
         {
             write!(f, "; its contents are unknown, so any partition of this shard may be affected")?;
+        }
+        if let Some(error) = &self.read_error {
+            write!(f, "; another attempt may succeed if this error is temporary: {error}")?;
         }
         Ok(())
     }

@@ -382,6 +382,7 @@ impl Inspector<'_> {
                     reason: BatchDefect::Header(FormatError::Magic),
                     spans: Vec::new(),
                     quarantined: None,
+                    read_error: None,
                 });
             }
             scanner.finish(disk)?;
@@ -417,6 +418,7 @@ impl Inspector<'_> {
                         reason: BatchDefect::Length,
                         spans: Vec::new(),
                         quarantined: None,
+                        read_error: None,
                     });
                     continue;
                 }

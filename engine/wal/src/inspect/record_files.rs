@@ -177,6 +177,7 @@ pub(super) fn visit_all(
                 reason: BatchDefect::UnbatchedRecord(reason),
                 spans: Vec::new(),
                 quarantined: None,
+                read_error: None,
             };
             visit(Item::Invalid(&finding));
             findings.push(finding);

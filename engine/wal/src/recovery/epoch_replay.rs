@@ -133,7 +133,11 @@ impl<'a, 'c> EpochReplay<'a, 'c> {
                 self.record_unwritten_segments(&evidence);
                 return Ok(ControlFlow::Break(()));
             }
-            (Classification::Unknown, _) | (_, None) => return Err(OpenError::Corrupt(Box::new(finding))),
+            (Classification::Unknown, _) | (_, None) => {
+                let reader = self.scanner.reader(disk, self.scanner.segment_index)?;
+                finding.read_error = reader.read_error(finding.offset, u64::MAX).cloned();
+                return Err(OpenError::Corrupt(Box::new(finding)));
+            }
             // A batch that cannot be distinguished from a torn write is treated as corrupt: its entries keep their
             // positions in the log, but cannot be read.
             (Classification::Corrupt | Classification::Suspect, Some((end, pointer))) => {

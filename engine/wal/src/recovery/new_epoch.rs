@@ -362,6 +362,7 @@ fn load_batch(disk: &mut BlockingDisk<'_>, batch: TailBatch) -> Result<LoadedBat
             reason,
             spans: Vec::new(),
             quarantined: None,
+            read_error: None,
         })));
     }
     Ok(LoadedBatch::Valid { bytes, header })

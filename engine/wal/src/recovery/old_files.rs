@@ -80,6 +80,7 @@ impl WalOpener<'_, '_> {
                 reason,
                 spans: Vec::new(),
                 quarantined: None,
+                read_error: None,
             };
             tracing::error!(%finding, "opening the WAL without this range: its entries will be fetched from other replicas, and are lost if there are none");
             self.report.findings.push(finding);

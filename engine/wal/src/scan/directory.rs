@@ -117,6 +117,7 @@ pub(crate) fn sources_for_inspection(
                     reason: BatchDefect::Header(error),
                     spans: Vec::new(),
                     quarantined: None,
+                    read_error: None,
                 });
             }
             Err(error) => return Err(error),
@@ -269,5 +270,6 @@ pub(crate) fn build_finding(
         reason: invalid_batch.reason.clone(),
         spans: evidence.spans.clone().unwrap_or_default(),
         quarantined: None,
+        read_error: None,
     })
 }

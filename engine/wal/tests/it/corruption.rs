@@ -309,7 +309,11 @@ fn unreadable_pages_count_as_corruption_not_end_of_log() {
     let (file, offset, len, _) = all_batches.last().unwrap();
     harness.world.make_unreadable(NODE, file, offset + len, 8192);
     match harness.open() {
-        Err(OpenError::Corrupt(finding)) => assert_eq!(finding.classification, Classification::Unknown),
+        Err(OpenError::Corrupt(finding)) => {
+            assert_eq!(finding.classification, Classification::Unknown);
+            // Seed 23331 of the simulator: the error was temporary, and the message did not mention it.
+            assert!(finding.to_string().contains("if this error is temporary: read "), "{finding}");
+        }
         other => panic!("{other:?}"),
     }
 }

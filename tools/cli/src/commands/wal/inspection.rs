@@ -153,6 +153,7 @@ mod tests {
             reason: BatchDefect::Records,
             spans: Vec::new(),
             quarantined: None,
+            read_error: None,
         }
     }
 
