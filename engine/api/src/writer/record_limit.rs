@@ -54,6 +54,8 @@ impl RecordLimit {
             Err(NoResult::NoStateMachine) => {
                 *self = RecordLimit { timely_records: u32::MAX, ..RecordLimit::new() }
             }
+            // The results may have grown too large for an entry, and only smaller entries can reveal their size.
+            Err(NoResult::NoMemory | NoResult::Evicted) => self.timely_records = 1,
             Err(_) => {}
             Ok(encoded) => {
                 // A state machine may have been added to the partition.
@@ -104,6 +106,15 @@ mod tests {
             limit.record_acknowledgement(records, &results, Duration::from_secs(1));
         }
         assert_eq!(limit.per_entry(), 1024, "ten entries halve the limit, and the other ten double it");
+    }
+
+    #[test]
+    fn entries_start_small_again_after_their_results_did_not_fit() {
+        let limit = &mut RecordLimit::new();
+        let records = settle(limit, 8, Duration::ZERO);
+        limit.record_acknowledgement(records, &RecordResults::missing(NoResult::NoMemory), Duration::ZERO);
+        assert_eq!(limit.per_entry(), 1);
+        assert_eq!(settle(limit, 8190, Duration::ZERO), 4);
     }
 
     #[test]
