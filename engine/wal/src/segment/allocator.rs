@@ -450,15 +450,18 @@ impl SegmentAllocator {
         self.spares.iter().filter(is_oversized).count()
     }
 
-    /// Takes a spare that should be deleted now, the longest first.
+    /// Takes a spare that should be deleted now. Those of an outdated length go first, and are no surplus worth
+    /// keeping, because the reserve for a full disk counts on the current length.
     fn take_unneeded_spare(&mut self, now: Monotonic) -> Option<Spare> {
         let has_surplus = self.ready_count() > self.ready_baseline();
         let is_due = self.surplus.is_release_due(has_surplus, now);
-        if !(is_due || has_surplus && (self.demand.is_short || self.oversized_spares() > 0)) {
+        let is_outdated = |spare: &Spare| spare.bytes != self.segment_bytes();
+        if !(is_due || has_surplus && (self.demand.is_short || self.spares.iter().any(is_outdated))) {
             return None;
         }
-        let (longest, _) = self.spares.iter().enumerate().max_by_key(|(_, spare)| spare.bytes)?;
-        self.spares.remove(longest)
+        let spares = self.spares.iter().enumerate();
+        let (position, _) = spares.max_by_key(|(_, spare)| (is_outdated(spare), spare.bytes))?;
+        self.spares.remove(position)
     }
 
     /// Takes the prepared next segment, which a later job replaces with a spare.
@@ -989,5 +992,14 @@ mod tests {
         allocator.retry_at = Some(Monotonic(10));
         assert!(allocator.next_operation(Monotonic(10)).is_none());
         assert_eq!(allocator.next_deadline(), None);
+    }
+
+    #[test]
+    fn surplus_of_an_outdated_length_is_deleted_at_once() {
+        let (Harness { mut allocator, .. }, _) = Harness::opened(0, &[]);
+        let short_spare = Spare { bytes: SEGMENT_BYTES / 2, ..allocator.spares[0].clone() };
+        allocator.spares.extend(vec![short_spare; 5]);
+        let deleted = Vec::from_iter(std::iter::from_fn(|| allocator.take_unneeded_spare(Monotonic(0))));
+        assert!(deleted.len() >= 4 && deleted.iter().all(|spare| spare.bytes < SEGMENT_BYTES), "{deleted:?}");
     }
 }
