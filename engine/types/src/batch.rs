@@ -135,7 +135,6 @@ impl<'a> Iterator for BatchRecords<'a> {
 
 /// Reads a LEB128 length and returns it with the remaining bytes. The length has at most four bytes, which is enough
 /// for any payload.
-#[inline]
 fn read_length(bytes: &[u8]) -> Option<(usize, &[u8])> {
     let mut len = 0;
     for (i, byte) in bytes.iter().take(4).enumerate() {

@@ -1001,11 +1001,20 @@ pub fn records_in_buffers<P: AsRef<[u8]>>(
         rest: buffer.as_ref(),
         remaining_buffers,
     });
-    core::iter::from_fn(move || {
-        let record =
-            reader.as_mut().and_then(|reader| reader.advance_to_data().then(|| reader.next_record()))?;
-        Some(record.inspect_err(|_| reader = None))
-    })
+    core::iter::from_fn(
+        #[inline(always)] // a header is large, and the caller needs only some of its fields
+        move || {
+            let open_reader = reader.as_mut()?;
+            if !open_reader.advance_to_data() {
+                return None;
+            }
+            let record = open_reader.next_record();
+            if record.is_err() {
+                reader = None;
+            }
+            Some(record)
+        },
+    )
 }
 
 /// A read position in a list of buffers.
@@ -1035,7 +1044,7 @@ impl<'a, P: AsRef<[u8]>> BufferReader<'a, P> {
     }
 
     /// Consumes one record, and returns its header, the buffer that contains its payload, and the payload.
-    #[inline]
+    #[inline(always)] // see `records_in_buffers`
     fn next_record(&mut self) -> Result<(RecordHeader, &'a P, &'a [u8]), RecordError> {
         let header = RecordHeader::decode(self.rest)?;
         // Most records lie in a single buffer.

@@ -185,7 +185,7 @@ impl PartitionLog {
     }
 
     /// Extends the span before list position `slot` with the entry, if that is allowed. Returns whether it did.
-    #[inline]
+    #[inline(always)] // it runs for every entry, and has many arguments
     fn try_extend_span(
         &mut self,
         slot: usize,

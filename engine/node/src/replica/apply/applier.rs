@@ -221,7 +221,6 @@ impl Applier {
     }
 
     /// Queues a request until the entry that was just proposed for it is committed and applied.
-    #[inline]
     pub(crate) fn await_new(&mut self, position: Position, waiter: Waiter) {
         self.waiting.push(position, waiter);
     }

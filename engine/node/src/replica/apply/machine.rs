@@ -801,7 +801,8 @@ impl Machine {
             return true;
         }
         assert!(index == self.applied.next(), "entries must be applied without gaps (invariant 5)");
-        results.reset(header.offsets());
+        // An entry of another kind has no results, although it may span offsets.
+        results.reset(if header.kind == RecordKind::Data { header.offsets() } else { Offsets::default() });
         let machine = self.slot.on_shard_mut().expect("the state machine is on the shard");
         if header.kind == RecordKind::Data
             && let entry = Entry::new(header, payload)

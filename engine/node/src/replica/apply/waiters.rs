@@ -99,7 +99,6 @@ impl<W: RequestCount> WaitingList<W> {
     }
 
     /// Adds a waiter for the entry that was just proposed at `position`.
-    #[inline]
     pub(crate) fn push(&mut self, position: Position, waiter: W) {
         self.set_generation(position.generation);
         assert!(
@@ -156,7 +155,6 @@ impl<W: RequestCount> WaitingList<W> {
     }
 
     /// Removes each waiter for an entry up to `up_to`, which must be committed, and passes it to `complete`.
-    #[inline]
     pub(crate) fn take_up_to(&mut self, up_to: Index, mut complete: impl FnMut(Position, W)) {
         assert!(up_to <= self.committed_index, "an entry must not be acknowledged before it is committed");
         while self.proposed.front().is_some_and(|(position, _)| position.index <= up_to) {
