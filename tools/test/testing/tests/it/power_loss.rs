@@ -133,7 +133,7 @@ impl Harness {
 #[test]
 fn write_torn_on_two_replicas_costs_a_recovery_epoch_unless_leader_first() {
     let needs_epoch = |leader_first, seed| {
-        let mut harness = Harness::new(seed, 1, Some(leader_first));
+        let mut harness = Harness::new(seed, 1, Some(("replication.leader_first", leader_first)));
         harness.append_records(1, 1);
         harness.cluster.run_for(Duration::from_secs(1));
         let world = harness.cluster.world().clone();
