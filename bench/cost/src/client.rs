@@ -56,7 +56,7 @@ impl ClientLoad {
     pub(crate) fn share_writer(&mut self, clones: u64) {
         let writer = self.simulation.run_to_completion(self.partitions[0].writer());
         self.writers = vec![writer; clones as usize];
-        // A writer packs its sends only after a response has shown that the partition has no state machine.
+        // A writer starts with one record in each entry, until a response shows that there is no state machine.
         self.round(1);
     }
 

@@ -101,7 +101,7 @@ impl Partition {
 
     /// Atomically appends one record, or a [`Batch`] of records. The call completes when the records are durable on a
     /// quorum. On a partition with a state machine it also waits until the leader has applied them, and returns the
-    /// state machine's result ([`Appended::result`]).
+    /// state machine's result for each record ([`Appended::results`]).
     ///
     /// # Examples
     /// ```

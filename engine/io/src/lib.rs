@@ -16,7 +16,7 @@
 //!   write is an error and is never continued. A failed fsync is reported once and never retried.
 //! - Operations in flight are unordered, except that the sends on one connection go out in submission order.
 //! - With [`IoOptions::offload`], neither `submit` nor `poll` enters the file system, so a hung disk delays only file
-//!   operations.
+//!   operations. [`IoOptions::inline_writes`] makes an exception for some durable writes.
 //! - Time advances only in `poll`: the monotonic time and the wall time that `clock` returns keep their values between
 //!   two polls.
 //!

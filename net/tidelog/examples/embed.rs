@@ -1,5 +1,5 @@
 //! A key-value store that survives restarts, on one partition and without a network. A `put` returns the previous value
-//! of the key, because the state machine's result is returned to the caller that appended the entry.
+//! of the key, because the state machine's result is returned to the caller that appended the record.
 //!
 //! `cargo run --release -p tidelog --example embed -- /tmp/store colour=red colour=blue shape=round`
 

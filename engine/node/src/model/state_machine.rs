@@ -200,8 +200,8 @@ pub trait StateMachine: Any + Send {
 
     /// Whether the state machine is called on the shard's thread, except for [`Self::install`]. This saves two thread
     /// switches per append. Each call must then be short, because it blocks all partitions of the shard, and each batch
-    /// has a single entry. A writer packs about as many records into an entry as take 10 to 20 ms. The node calls this
-    /// method only once.
+    /// has a single entry. A writer packs fewer records into an entry once their number delays its acknowledgement by
+    /// 100 ms. The node calls this method only once.
     fn runs_on_shard(&self) -> bool {
         false
     }

@@ -98,7 +98,7 @@ pub(crate) struct Scratch {
     pub(super) effects: Effects,
     /// The buffer for the record headers of a peer's message. It is `None` while the message's handler has taken it.
     pub(super) headers: Option<Box<Headers>>,
-    /// The result of an entry that is applied on the shard.
+    /// The results of the records of an entry that is applied on the shard.
     results: Results,
 }
 

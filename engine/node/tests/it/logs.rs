@@ -430,7 +430,7 @@ fn full_disk_limits_cursor_updates_and_accepts_trim() {
     assert_eq!(node.run(|log| log.append(large_record)).offsets.start, end);
 }
 
-/// Records the offset of each applied record. An entry's result is its last record.
+/// Records the offset of each applied record. Each record is its own result.
 #[derive(Clone, Default)]
 struct OffsetRecorder(Arc<Mutex<Vec<u64>>>);
 

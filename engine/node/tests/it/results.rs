@@ -1,4 +1,4 @@
-//! Tests that the result of a state machine reaches the caller that appended the entry, and nobody else.
+//! Tests that the result of a state machine reaches the caller that appended the record, and nobody else.
 
 use crate::fixtures::{config, drain};
 use crate::sim_node::{self, CpuTime, SimNode};

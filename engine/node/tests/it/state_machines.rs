@@ -40,7 +40,7 @@ pub(crate) struct StoreState {
     pub(crate) panic_on: Option<&'static str>,
 }
 
-/// A state machine that counts records. The result of an entry is the count so far.
+/// A state machine that counts records. The result of a record is the count so far.
 #[derive(Clone, Default)]
 pub(crate) struct Store(pub(crate) Arc<(Mutex<StoreState>, Condvar)>);
 

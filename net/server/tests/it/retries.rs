@@ -9,7 +9,7 @@ use tidelog_client::{ConsistencyLevel, Error, Outcome, RequestError};
 use tidelog_testing::TestCluster;
 use tidelog_types::{PartitionId, Sequence, SessionKey, SessionRef};
 
-/// A state machine whose result for each entry is the payload of the previous entry.
+/// A state machine whose result for each record is the previous record.
 struct PreviousPayload(Vec<u8>);
 
 impl StateMachine for PreviousPayload {
