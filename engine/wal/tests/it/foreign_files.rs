@@ -35,6 +35,11 @@ fn aged_wal(incarnation: u64, cluster_tag: u32, payload_size: PayloadSizeFn) -> 
         harness.write(0..PARTITIONS);
     }
     harness.idle_secs(2);
+    // The oldest segment must still be needed, and not only await the checkpoint that releases it after a rewrite.
+    while harness.files(".summary").len() as u64 > harness.stats().unsorted_bytes / SEGMENT_BYTES {
+        harness.write(0..PARTITIONS);
+        harness.idle_secs(2);
+    }
     harness
 }
 

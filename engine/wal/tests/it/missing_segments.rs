@@ -151,5 +151,5 @@ fn busy_wal_fails_when_it_rolls_into_a_deleted_segment() {
     harness.files(".wal").iter().for_each(|path| assert!(harness.world.remove(NODE, path)));
     (0..60).for_each(|_| harness.write([0]));
     assert!(harness.world.clock(NODE).now.since(deleted_at) < Duration::from_secs(1));
-    assert!(harness.has_failed);
+    assert!(harness.failure.is_some());
 }

@@ -396,7 +396,15 @@ fn failed_operation_abandons_only_the_rewrite() {
         start_rewrite(&mut harness);
         harness.world.fail_at(NODE, harness.world.disk_ops(NODE) + operation, fault);
         finish_rewrite(&mut harness);
-        survived += u64::from(harness.is_running());
+        // The fault may have hit a segment, a spare or the directory instead, which the WAL cannot survive.
+        match &harness.failure {
+            Some(error) => {
+                let name = error.file.file_name().unwrap().to_string_lossy();
+                let is_vital = name.ends_with("wal") || name.starts_with("free-");
+                assert!(is_vital, "{fault:?} at {operation}: {error}");
+            }
+            None => survived += 1,
+        }
         harness.world.clear_faults();
         harness.idle_secs(1);
         assert_eq!(harness.corrupt, [].into(), "{fault:?} at {operation}");
@@ -407,7 +415,7 @@ fn failed_operation_abandons_only_the_rewrite() {
         );
         harness.crash_and_check();
     }
-    assert!(survived > 60, "the WAL kept running in only {survived} cases");
+    assert!(survived > 30, "the WAL kept running in only {survived} cases");
 }
 
 #[test]

@@ -60,7 +60,7 @@ pub struct SyntheticHarness {
     reads: Vec<Result<RecordRange, ReadError>>,
     /// The entries that were reported as corrupt, by partition and index.
     pub corrupt: BTreeSet<(u64, u64)>,
-    pub has_failed: bool,
+    pub failure: Option<tidelog_wal::WalError>,
 }
 
 impl SyntheticHarness {
@@ -92,13 +92,13 @@ impl SyntheticHarness {
             guarantees,
             reads,
             corrupt,
-            has_failed: false,
+            failure: None,
         }
     }
 
     /// Whether the node is up and its WAL has not failed.
     pub fn is_running(&self) -> bool {
-        self.io.is_alive() && !self.has_failed
+        self.io.is_alive() && self.failure.is_none()
     }
 
     pub fn stats(&self) -> Stats {
@@ -163,7 +163,7 @@ impl SyntheticHarness {
             Err(_) if !self.io.is_alive() => return None,
             opened => opened.unwrap(),
         };
-        (self.wal, self.has_failed) = (wal, false);
+        (self.wal, self.failure) = (wal, None);
         self.corrupt.clear();
         self.reads.clear();
         // Lost entries that were never reported durable are torn writes, so truncate them. No other retained entry may
@@ -213,7 +213,7 @@ impl SyntheticHarness {
         for event in events {
             match event {
                 WalEvent::Read { result, .. } => self.reads.push(result),
-                WalEvent::Failed { .. } => self.has_failed = true,
+                WalEvent::Failed { error } => self.failure = Some(error),
                 WalEvent::Corrupt { partition, first, last, .. } => {
                     self.corrupt.extend((first.0..=last.0).map(|index| (partition.0, index)));
                 }
