@@ -301,34 +301,32 @@ fn writer_receives_every_result_across_failovers() {
         let writer = cluster.run(log.writer_with(options)).unwrap();
         let send_records = || Vec::from_iter((0..500).map(|_| writer.try_send(vec![1]).unwrap()));
         let mut sum = 0;
+        let mut expect_next_sum = |cluster: &mut TestCluster, send: tidelog::Pending<tidelog::Appended>| {
+            sum += 1;
+            assert_eq!(cluster.run(send).unwrap().result(), Ok(sum.to_string().into()));
+        };
         for round in 0..4 {
-            // Block `apply` on the leader, so that it commits entries that only its followers apply.
+            // Prompt results let the entries grow.
+            send_records().into_iter().for_each(|send| expect_next_sum(&mut cluster, send));
+            // The first sends leave at once, in entries of their own. The others are packed when a result arrives.
             let leader = cluster.leader(PARTITION);
+            let mut sends = send_records();
+            expect_next_sum(&mut cluster, sends.remove(0));
+            // Block `apply` on the leader, so that it commits entries that only its followers apply.
             let block_marker = root.path().join(format!("{leader}.apply"));
             std::fs::write(&block_marker, "").unwrap();
-            let sends = send_records();
             cluster.run_for(Duration::from_millis(200));
-            let committed = cluster.run(log.describe()).unwrap().bounds.end.0 - sum;
-            // Without results, the writer stops at its limit of entries in flight. The entries are larger
-            // once it has seen that the state machine keeps up.
-            assert!(if round == 0 { committed == 8 } else { committed > 8 }, "{committed}");
+            let committed = cluster.run(log.describe()).unwrap().bounds.end.0 - (1000 * round + 500);
+            assert!(committed > 100, "only {committed} records are in the few entries in flight");
             if round % 2 == 0 {
                 cluster.kill(leader)
             } else {
                 _ = cluster.run(log.transfer_leadership(None)).unwrap()
             }
-            for send in sends {
-                sum += 1;
-                assert_eq!(cluster.run(send).unwrap().result(), Ok(sum.to_string().into()));
-            }
+            sends.into_iter().for_each(|send| expect_next_sum(&mut cluster, send));
             std::fs::remove_file(block_marker).unwrap();
             cluster.start(leader);
             cluster.run_for(Duration::from_secs(3));
-            // The delay has shrunk the entries. These prompt results let them grow again.
-            for send in send_records() {
-                sum += 1;
-                assert_eq!(cluster.run(send).unwrap().result(), Ok(sum.to_string().into()));
-            }
         }
     }
 }
