@@ -485,11 +485,10 @@ impl PartitionMap {
         }
         let old_members = entry.members.clone();
         let bytes = entry.bytes;
-        if self
-            .move_requests
-            .get(&partition)
-            .is_some_and(|request| request.is_ended_by(&old_members, &members))
-        {
+        if self.move_requests.get(&partition).is_some_and(|request| {
+            request.is_ended_by(&old_members, &members)
+                || self.is_unreachable(request, &old_members, &members)
+        }) {
             self.move_requests.remove(&partition);
         }
         self.nodes.record_moved_bytes(&old_members, &members, bytes);
@@ -499,6 +498,13 @@ impl PartitionMap {
             entry.is_shrinking &= is_moving || entry.has_surplus_voters();
         });
         true
+    }
+
+    /// Whether the change of members from `previous` to `current` has dropped a lost replica that the request keeps. No
+    /// step can bring that replica back, because a node only joins a partition with its current data directory.
+    fn is_unreachable(&self, request: &MoveRequest, previous: &Members, current: &Members) -> bool {
+        let is_dropped = |node| self.is_lost(previous, node) && !self.is_lost(current, node);
+        request.to.all().any(|node| self.is_lost(&request.to, node) && is_dropped(node))
     }
 
     /// Applies a node's report about its state machine. Returns whether the map changed.
@@ -830,6 +836,22 @@ mod tests {
         report(&mut map, members(5, &[1, 2, 3], &[]));
         assert!(map.move_request(PARTITION).is_some());
         report(&mut map, members(6, &[1, 2, 3], &[]));
+        assert!(map.move_request(PARTITION).is_none());
+    }
+
+    /// Regression: the leader added the learner again with its new directory, and then repeated that step forever.
+    #[test]
+    fn move_ends_when_lost_learner_that_it_keeps_is_removed() {
+        let mut map = map();
+        map.apply(crate::registry::tests::admission(&map, NodeId(3), None));
+        map.apply(crate::registry::tests::admission(&map, NodeId(3), Some(33)));
+        report(&mut map, members(5, &[1, 2], &[3]));
+        assert!(start_change(&mut map, 5, &[1, 2, 4]));
+        map.apply(Command::CancelMove(PARTITION));
+        assert!(map.is_lost(&map.move_request(PARTITION).unwrap().to, NodeId(3)));
+        report(&mut map, members(6, &[1, 2], &[3, 4]));
+        assert!(map.move_request(PARTITION).is_some(), "the lost learner is still a member");
+        report(&mut map, members(7, &[1, 2], &[4]));
         assert!(map.move_request(PARTITION).is_none());
     }
 
