@@ -10,6 +10,10 @@
 //! `tests/it/model.rs`); timers, because nodes campaign on command; and features that raft-rs does not have: sessions,
 //! timestamps, log start positions, corrupt entries, stalled disks.
 
+#[allow(dead_code, reason = "only `world` needs a part of it")]
+#[path = "../../../../engine/consensus/tests/it/fixtures.rs"]
+mod fixtures;
+#[allow(unused_imports, reason = "other tests use the rest")]
 #[path = "../../../../engine/consensus/tests/it/world/mod.rs"]
 mod world;
 
