@@ -16,7 +16,7 @@ const RESULT_BYTES_PER_ENTRY: usize = RESULT_BYTES_IN_FLIGHT / 4;
 /// short, which matters most if it runs on the shard's thread.
 const ADDED_LATENCY_MAX: Duration = Duration::from_millis(100);
 
-/// What a writer has learned about the cost of a record.
+/// A writer's estimate of the cost of a record.
 #[derive(Debug)]
 pub(super) struct RecordLimit {
     /// The number of records that the state machine is expected to apply in good time.
