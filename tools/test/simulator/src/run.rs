@@ -177,6 +177,7 @@ fn run_destructive_trials(run: &mut Run) -> CheckResult {
         maybe_run_trial(run, "trial-unknown-effect", 5, unknown_effect::skip_entry_with_unknown_effect)?;
         fault_free::wait_for_convergence(run)?;
         maybe_run_trial(run, "trial-idle-retention", 50, logs::check_idle_retention)?;
+        maybe_run_trial(run, "trial-long-idle", 5, fault_free::check_long_idle_period)?;
         maybe_run_trial(run, "trial-idle-corruption", 15, idle_faults::corrupt_idle_files)?;
         maybe_run_trial(run, "trial-foreign-state", 15, idle_faults::restart_with_foreign_states)?;
         maybe_run_trial(run, "trial-deleted-segment", 8, idle_faults::delete_active_segment)?;

@@ -95,6 +95,7 @@ pub(crate) const NAMES: &[&str] = &[
     "trial-idle-corruption",
     "trial-idle-retention",
     "trial-little-cpu",
+    "trial-long-idle",
     "trial-rejoin",
     "trial-shared-stall",
     "trial-slow-disk",

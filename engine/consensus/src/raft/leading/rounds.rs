@@ -14,6 +14,7 @@ use crate::raft::message::ImmediateMessage;
 use crate::raft::progress::Progress;
 use crate::raft::read_index::ReadRequester;
 use crate::raft::unavailable::Unavailable;
+use core::time::Duration;
 use tidelog_types::{Clock, Index, Monotonic};
 
 /// The number of past heartbeat rounds whose send time is remembered, spread evenly over an election timeout.
@@ -61,7 +62,8 @@ impl<S: DerivedState> Leading<'_, S> {
             progress.retry_if_timed_out(clock.now, self.settings.heartbeat, timeout);
             progress.update_catch_up(self.log.last().index, clock.now, timeout);
         }
-        self.begin_round(clock, has_pending_reads, effects);
+        let to_all = has_pending_reads || clock.now >= self.leader.full_round_due_at;
+        self.begin_round(clock, to_all, effects);
         self.serve_reads(clock, effects);
     }
 
@@ -71,6 +73,9 @@ impl<S: DerivedState> Leading<'_, S> {
         self.leader.round += 1;
         // A read that arrives in this tick can use this round only if the round goes to all peers.
         self.leader.unsent_round_started_at = to_all.then_some(clock.now);
+        if to_all {
+            self.leader.full_round_due_at = clock.now.after(self.full_round_interval());
+        }
         if self.membership.peers().is_empty() {
             return; // the leader alone is a quorum
         }
@@ -104,6 +109,14 @@ impl<S: DerivedState> Leading<'_, S> {
                 effects.send_now.push(Outgoing { to, message });
             }
         }
+    }
+
+    /// Returns the longest time between two rounds that go to every peer. Without them, a quiesced follower would
+    /// eventually forget its leader. The partition id selects one of 64 slots in the second half of `QUIET_TIMEOUTS`,
+    /// so that the quiet leaders of a shard do not all send at once.
+    fn full_round_interval(&self) -> Duration {
+        let half = self.settings.election_timeout * QUIET_TIMEOUTS / 2;
+        half + half / 64 * u32::try_from(self.partition.0 % 64).unwrap_or(0)
     }
 
     /// Queues a linearizable read until a quorum has confirmed the leadership, unless too many reads are waiting.
@@ -232,12 +245,9 @@ impl<S: DerivedState> LeadingView<'_, S> {
             && self.membership.configuration().has_majority(is_connected)
     }
 
-    /// Returns the time of a quiet leader's next heartbeat. The partition id selects one of 64 slots in the second half
-    /// of the longest interval, so that the quiet leaders of a shard do not all send at once.
+    /// Returns the time of a quiet leader's next heartbeat.
     #[inline]
     pub(in crate::raft) fn quiet_until(&self) -> Monotonic {
-        let interval_max = self.settings.election_timeout * QUIET_TIMEOUTS;
-        let stagger = interval_max / 2 / 64 * u32::try_from(self.partition.0 % 64).unwrap_or(0);
-        self.leader.heartbeat_deadline.after(interval_max / 2 + stagger)
+        self.leader.full_round_due_at.max(self.leader.heartbeat_deadline)
     }
 }

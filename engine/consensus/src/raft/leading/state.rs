@@ -34,6 +34,8 @@ pub(in crate::raft) struct Leader {
     /// A sample of rounds with their send times. Any round was sent no earlier than the last sample at or before it.
     pub(super) round_samples: VecDeque<(u64, Monotonic)>,
     pub(super) heartbeat_deadline: Monotonic,
+    /// The time from which the next round goes to every peer, including those that shard heartbeats cover.
+    pub(super) full_round_due_at: Monotonic,
     /// The start of the grace period: check-quorum measures the peers' silence from this time at the earliest.
     pub(super) grace_start: Monotonic,
     /// The end of a process pause that `handle_pause` has not handled yet.
@@ -70,6 +72,7 @@ impl Leader {
             unsent_round_started_at: None,
             round_samples: VecDeque::new(),
             heartbeat_deadline: now.after(heartbeat),
+            full_round_due_at: now,
             grace_start: now,
             pending_pause: None,
             last_excused_pause: None,

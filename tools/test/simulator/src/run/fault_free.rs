@@ -282,6 +282,35 @@ pub(super) fn wait_for_convergence(run: &mut Run) -> CheckResult {
     }
 }
 
+/// Checks that followers keep a leader whose partition stays idle for longer than they may rely on shard heartbeats
+/// alone (invariant 29).
+pub(super) fn check_long_idle_period(run: &mut Run) -> CheckResult {
+    let mut followers = Vec::new();
+    for (id, node) in &run.testbed.cluster.nodes {
+        for (partition, replica) in node.process.iter().flat_map(Process::data_replicas) {
+            let leader = replica.leader().filter(|_| replica.status().quiesced);
+            followers
+                .extend(leader.map(|leader| (*id, PartitionId(partition), leader.0, replica.generation())));
+        }
+    }
+    let forgetful = |testbed: &Testbed| {
+        followers.iter().copied().find(|(id, partition, leader, generation)| {
+            let replica_of = |node| testbed.cluster.replica(node, *partition);
+            replica_of(*id).is_some_and(|it| it.leader().is_none() && it.generation() == *generation)
+                && replica_of(*leader).is_some_and(|it| it.is_quiet() && it.generation() == *generation)
+        })
+    };
+    let idle_ns = nanos(run.testbed.profile.election_timeout_max()) * (QUIESCED_TIMEOUTS_MAX + 10);
+    run.run_within(idle_ns, |testbed| forgetful(testbed).is_some())?;
+    if let Some((id, partition, leader, _)) = forgetful(&run.testbed) {
+        return violated(
+            29,
+            format!("node {id} has forgotten that node {leader} leads partition {partition}"),
+        );
+    }
+    wait_for_convergence(run)
+}
+
 /// Whether a removed replica still relies on the shard heartbeats of its leader. The leader sends its removal notice only
 /// once on each connection, so this happens if the network has dropped that frame.
 fn has_quiesced_former_member(testbed: &Testbed) -> bool {

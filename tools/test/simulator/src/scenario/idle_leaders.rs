@@ -21,6 +21,21 @@ fn idle_leaders_survive_connection_reset_between_last_two_nodes() {
     });
 }
 
+/// Regression test: quiet leaders left out their occasional heartbeat, so after 300 election timeouts the followers of
+/// all idle partitions forgot their leaders at the same moment.
+#[test]
+fn followers_of_idle_partitions_keep_their_leaders() {
+    scenario_with(with_partitions(4), |s| {
+        s.run_for(secs(3));
+        let (nodes, partitions) = (s.nodes(), s.partitions());
+        let knows_leader = |node, id| s.replica(node, id).is_some_and(|replica| replica.leader().is_some());
+        let all_know_leaders =
+            || nodes.iter().all(|node| partitions.iter().all(|id| knows_leader(*node, *id)));
+        let idle_time = s.testbed.borrow().profile.election_timeout * 700;
+        s.assert_throughout(idle_time, "every replica knows its leader", all_know_leaders);
+    });
+}
+
 /// No request wakes the idle leader, and no writer waits for room, so the disk does not count as lagging. Only the
 /// notification of the stall can make the leader hand over.
 #[test]
