@@ -387,8 +387,9 @@ class Dragonboat(DrivenSystem):
         super().use_variant(cell, variant)
 
     def start(self, cell):
-        # The default queues drop messages when many shards are busy.
-        queues = dict(SendQueueLength=max(2048, 32 * cell.partitions))
+        # The default queues drop messages when many shards are busy, and reject proposals when many are in flight.
+        queues = dict(SendQueueLength=max(2048, 32 * cell.partitions),
+                      IncomingProposalQueueLength=max(2048, 2 * cell.writers // cell.partitions))
         (self.run.dir / 'dragonboat-soft-settings.json').write_text(json.dumps(queues))
         command = BUILT / 'go/competitors', f'-nodes={",".join(free_addresses(3))}', f'-logs={cell.partitions}', f'-store={self.store}'
         # The followers start first, so that the leader's first elections succeed.

@@ -18,6 +18,7 @@
 
 static const volatile struct { int64_t write_us, slow_one_in; } *model;
 static int (*real_fsync)(int), (*real_fdatasync)(int);
+static int (*real_msync)(void *, size_t, int);
 static ssize_t (*real_pwritev2)(int, const struct iovec *, int, off_t, int);
 
 __attribute__((constructor)) static void load_model(void) {
@@ -31,6 +32,7 @@ __attribute__((constructor)) static void load_model(void) {
     close(file);
     real_fsync = dlsym(RTLD_NEXT, "fsync");
     real_fdatasync = dlsym(RTLD_NEXT, "fdatasync");
+    real_msync = dlsym(RTLD_NEXT, "msync");
     real_pwritev2 = dlsym(RTLD_NEXT, "pwritev2");
 }
 
@@ -55,6 +57,9 @@ static int sleep_until(struct timespec end) {
 int fsync(int file) { return model->write_us ? sleep_until(end_of_write()) : real_fsync(file); }
 
 int fdatasync(int file) { return model->write_us ? sleep_until(end_of_write()) : real_fdatasync(file); }
+
+// Kafka flushes its memory-mapped indexes with every flush of its log. In its favour, that takes no time here.
+int msync(void *start, size_t length, int flags) { return model->write_us ? 0 : real_msync(start, length, flags); }
 
 ssize_t pwritev2(int file, const struct iovec *buffers, int count, off_t offset, int flags) {
     if (!model->write_us || !(flags & RWF_DSYNC)) return real_pwritev2(file, buffers, count, offset, flags);
