@@ -407,6 +407,14 @@ impl Progress {
         self.probe_from(next);
     }
 
+    /// Probes a peer that has all entries up to `last`, but reports only `verified` of them. A restarted replica has
+    /// forgotten how far its log matches the leader's, and commits nothing until an append tells it again.
+    pub(super) fn probe_if_unverified(&mut self, verified: Index, last: Index) {
+        if verified < last && self.is_up_to_date(last) {
+            self.restart_probing();
+        }
+    }
+
     /// Records that the channel broke, and that all messages in flight are lost.
     pub(super) fn on_channel_down(&mut self) {
         self.restart_probing();

@@ -72,6 +72,7 @@ impl<S: DerivedState> Leading<'_, S> {
             // The peer has the lost entry again, so its original data directory was restored.
             progress.lost_entry = None;
         }
+        let was_following = progress.is_following;
         progress.mark_following(self.environment.next_shard_heartbeat);
         if round > progress.round {
             progress.round = round;
@@ -98,6 +99,9 @@ impl<S: DerivedState> Leading<'_, S> {
             AssertingMessage::HeartbeatReply { wall, disk, .. } => {
                 progress.disk = Some(disk);
                 progress.clock_report = Some(ClockReport::new(wall, clock.now));
+                if !was_following {
+                    progress.probe_if_unverified(matched, last);
+                }
             }
             _ => {}
         }
