@@ -55,6 +55,9 @@ while read -r serial sector cache system polled backend; do
     echo >$trace/trace; echo 1 >$trace/events/nvme/nvme_setup_cmd/enable
     tidelog demo --seconds 4 --rate 40 --profile laptop,/tmp/io.toml --dir /disk/demo --report /tmp/report </dev/null
     report demo $?
+    # The kernel cannot poll for the writes to a new WAL, whose blocks are only allocated. This load gets past those segments.
+    [ $polled = false ] || tidelog bench append --dir /disk --profile laptop,/tmp/io.toml --closed 1 --payload 128KiB \
+        --settle 60 --rounds 1 --seconds 1 --no-device --quiet </dev/null
     echo 0 >$trace/events/nvme/nvme_setup_cmd/enable; cat $trace/trace >/tmp/trace
     # With one core, queue 1 has an interrupt and queue 2 is polled. Bit 14 of `ctrl` is FUA.
     report commands "$(traced cmd_write)" "$(traced 'qid=2.*cmd_write')" "$(traced 'qid=2.*cmd_write.*ctrl=0x[4c]000')" "$(traced cmd_flush)"
