@@ -12,7 +12,7 @@ use crate::replica::apply::{Applier, CapturedState, Machine, SnapshotPurpose};
 use crate::replica::members::StateCopies;
 use crate::replica::repair::Repairer;
 use crate::services::{CallHandle, Lane};
-use tidelog_consensus::{Effects, Installation, Replica, SnapshotMeta, StateTransfer};
+use tidelog_consensus::{DiskHealth, Effects, Installation, Replica, SnapshotMeta, StateTransfer};
 use tidelog_types::memory::LazyBox;
 use tidelog_types::{Clock, Index, Monotonic, NodeId, Position};
 
@@ -60,9 +60,10 @@ impl Snapshotter<'_> {
         self.applier.machine_mut().into_iter().for_each(|machine| machine.set_snapshot_bytes(bytes));
     }
 
-    /// Whether a snapshot could begin now, and would cover the entry `min_index`.
+    /// Whether a snapshot could be written now, and would cover the entry `min_index`.
     pub(crate) fn could_cover(&self, now: Monotonic, min_index: Index) -> bool {
         !self.applier.is_unavailable()
+            && self.replica.environment().disk.health != DiskHealth::Stalled
             && !self.retainer.is_being_fetched(self.view(), now)
             && self.applier.machine().is_some_and(|machine| machine.applied() >= min_index)
     }

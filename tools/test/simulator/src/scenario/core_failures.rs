@@ -213,3 +213,24 @@ fn halted_core_gets_a_snapshot_while_the_leader_retains_its_own_for_another_peer
         s.wait_until(secs(4), "node 4 gets a snapshot", || halted_at(s, 4).is_none());
     });
 }
+
+/// Regression test: a peer whose disk had stalled reported that it was producing a snapshot, so the node waited for a
+/// minute before it asked the other peer.
+#[test]
+fn halted_core_gets_a_snapshot_while_a_peers_disk_hangs() {
+    for hung in [1, 2] {
+        let configure = |profile: &mut Profile| {
+            profile.failing_cores = vec![3];
+            profile.state_machines = true;
+        };
+        scenario_with(configure, |s| {
+            s.make_leader(hung, CORE);
+            let client = s.client();
+            s.wait(client.core().put("poison", "1")).unwrap();
+            s.wait_until(WAIT_TIMEOUT, "node 3 halts", || halted_at(s, 3).is_some());
+            s.world.hang_disk(hung, secs(60));
+            s.wait_until(secs(10), "node 3 gets a snapshot", || halted_at(s, 3).is_none());
+            s.world.resume_disk(hung);
+        });
+    }
+}
