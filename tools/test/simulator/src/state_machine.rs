@@ -159,6 +159,11 @@ impl Journal {
         })))
     }
 
+    /// From now on, the node's state machines never lose their states.
+    pub(crate) fn end_state_losses(&self) {
+        self.lock().loses_state = false;
+    }
+
     /// Takes the steps since the last call.
     pub(crate) fn take(&self) -> Vec<StateMachineStep> {
         std::mem::take(&mut self.lock().steps)

@@ -37,7 +37,12 @@ fn no_follower_needs_snapshot(testbed: &Testbed) -> bool {
     (0..testbed.profile.partitions).all(|partition| {
         let leader = testbed.checkers.leader(partition);
         let replica = leader.and_then(|node| testbed.cluster.replica(node, PartitionId(partition)));
+        let is_missing_state = |node: &u64| {
+            let replica = testbed.cluster.replica(*node, PartitionId(partition));
+            replica.is_some_and(|replica| replica.environment().missing_state)
+        };
         replica.is_some_and(|replica| replica.followers().all(|follower| !follower.needs_snapshot))
+            && !testbed.profile.nodes.iter().any(is_missing_state)
     })
 }
 
@@ -64,7 +69,8 @@ pub(super) fn check_disk_stall(run: &mut Run) -> CheckResult {
     let timeout = if is_slow { ack_gap_max(testbed) } else { testbed.profile.stall_timeout() * 2 };
     testbed.workload.add_appender(node, timeout, &mut testbed.random);
     wait_for_progress(run)?;
-    // A replica that still needs a snapshot cannot help to form a majority (a gap of 10 s with seed 386).
+    // A replica that needs a snapshot cannot help to form a majority (gaps of 10 s with seeds 386 and 28806).
+    run.testbed.cluster.nodes.values().for_each(|node| node.journal.end_state_losses());
     if !run.run_within(CATCH_UP_MAX_NS, no_follower_needs_snapshot)? {
         run.testbed.workload.stop_appenders();
         return Ok(());
