@@ -227,7 +227,9 @@ fn spare_segments(harness: &Harness) -> Vec<String> {
 /// Fast writers could use up the spare segments before zero-filling the next spare fails for lack of space.
 #[test]
 fn repeated_restarts_succeed_on_disk_filled_by_bursts() {
-    for (segment_bytes, disk_segments, burst_writes) in [(4 << 20, 6, 3), (8 << 20, 5, 12)] {
+    // On the two smaller disks, the WAL's own records begin one of the reserved segments.
+    let cases = [(4 << 20, 6, 3, 1), (8 << 20, 5, 12, 1), (4 << 20, 7, 12, 2), (8 << 20, 7, 3, 2)];
+    for (segment_bytes, disk_segments, burst_writes, spares_min) in cases {
         let mut harness = Harness::new(SEED);
         harness.options.segment_bytes = segment_bytes;
         harness.world.set_capacity(NODE, Some(disk_segments * segment_bytes + segment_bytes / 2));
@@ -236,7 +238,10 @@ fn repeated_restarts_succeed_on_disk_filled_by_bursts() {
             harness.wait_durable();
         }
         harness.wait_durable();
-        assert!(!spare_segments(&harness).is_empty(), "bursts of {burst_writes} consumed the reserve");
+        assert!(
+            spare_segments(&harness).len() >= spares_min,
+            "bursts of {burst_writes} consumed the reserve"
+        );
         for restart in 0..5 {
             harness
                 .open()

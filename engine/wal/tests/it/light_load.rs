@@ -45,10 +45,10 @@ fn harness_with(segment_bytes: u64, batch_bytes_max: usize) -> SyntheticHarness 
 
 /// With the default sizes, the WAL leaves room for the snapshots of a small state within 100 MiB.
 #[test]
-fn light_load_takes_less_than_90_mib() {
+fn light_load_takes_less_than_75_mib() {
     let mut harness = harness_with(64 * MIB, 4 << 20);
     let used_mib = run_light_load(&mut harness, 600);
-    assert!(used_mib < 90, "{used_mib} MiB: {:?}", harness.stats());
+    assert!(used_mib < 75, "{used_mib} MiB: {:?}", harness.stats());
     harness.crash_and_check();
 }
 

@@ -156,10 +156,13 @@ mod tests {
     /// entry then stayed in the log, although all its records were trimmed.
     #[test]
     fn trim_just_past_the_record_removes_it() {
-        let mut run = Run::warmed_up(1, |profile| profile.payload_max = 256);
-        corrupt_every_copy(&mut run).unwrap();
-        assert_eq!(run.testbed.fault_counts.get(FAULT_NAME), 1);
-        assert_eq!(run.testbed.cluster.corrupt_entries(), []);
+        // Whether the log start names an earlier entry depends on the seed.
+        for seed in 1..=6 {
+            let mut run = Run::warmed_up(seed, |profile| profile.payload_max = 256);
+            corrupt_every_copy(&mut run).unwrap();
+            assert_eq!(run.testbed.fault_counts.get(FAULT_NAME), 1, "seed {seed}");
+            assert_eq!(run.testbed.cluster.corrupt_entries(), [], "seed {seed}");
+        }
     }
 
     #[test]
