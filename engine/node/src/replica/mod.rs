@@ -413,7 +413,9 @@ impl PartitionReplica {
             let latency = cx.clock.now.since(since);
             cx.outbox.metrics.commit_us.add_time(latency);
             if high_water > self.replica.watermarks().durable {
-                cx.outbox.report_remote_commit(RemoteCommit { at: cx.clock.now, latency });
+                let at = cx.clock.now;
+                let oldest_write_age = at.since(cx.storage.wal.writing_since().unwrap_or(at));
+                cx.outbox.report_remote_commit(RemoteCommit { at, latency, oldest_write_age });
             }
         }
         self.applier.on_committed(high_water);

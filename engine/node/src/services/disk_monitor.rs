@@ -34,8 +34,8 @@ const BLOCKING_LAG_MIN: Duration = Duration::from_millis(25);
 /// A disk lags if the age of its oldest write is this many times the latency of a commit by the followers alone. A
 /// record may wait for two writes here and for only one at a follower, so equally slow disks reach a factor of 2.
 const LAG_FACTOR: u32 = 4;
-/// After a stall that the disks share, they resume at slightly different times. So a write must remain pending for its
-/// age at the followers' commit divided by this number.
+/// After a stall that the disks share, they resume at slightly different times. So a write must remain pending after
+/// the followers' commit, for the length of the stall until then divided by this number.
 const RESUME_SKEW_DIVISOR: u32 = 4;
 
 /// The commit of an entry that the leader's own disk has yet to write.
@@ -44,6 +44,8 @@ pub(crate) struct RemoteCommit {
     pub(crate) at: Monotonic,
     /// The time from the proposal to the commit.
     pub(crate) latency: Duration,
+    /// The age of the leader's oldest write at the commit. That write may have completed by the time of the comparison.
+    pub(crate) oldest_write_age: Duration,
 }
 
 /// Compares the oldest pending write with the commits that did not need it.
@@ -75,7 +77,7 @@ impl LagDetector {
         // stalled since. So the commit must have happened when the write was already old.
         let lagging_age = commit.and_then(|commit| {
             let age = commit.at.since(since);
-            let lagging_age = age + age / RESUME_SKEW_DIVISOR;
+            let lagging_age = age + age.max(commit.oldest_write_age) / RESUME_SKEW_DIVISOR;
             (lagging_age >= LAG_MIN && age >= commit.latency * LAG_FACTOR).then_some((since, lagging_age))
         });
         self.overtaken = self.overtaken.filter(|(start, _)| *start == since).or(lagging_age);
@@ -386,7 +388,8 @@ mod tests {
     }
 
     fn commit(at_ms: u64, latency_ms: u64) -> Option<RemoteCommit> {
-        Some(RemoteCommit { at: at(at_ms), latency: Duration::from_millis(latency_ms) })
+        let latency = Duration::from_millis(latency_ms);
+        Some(RemoteCommit { at: at(at_ms), latency, oldest_write_age: Duration::ZERO })
     }
 
     /// Observes a write that has been pending since `since_ms`, and returns whether the disk lags.
@@ -415,6 +418,16 @@ mod tests {
         assert!(lags(&mut monitor, (0, 190), commit(190, 1), false));
         assert_eq!(monitor.disk_state().health, DiskHealth::Deprioritized);
         assert!(!lags(&mut monitor, (195, 199), None, false), "the next write is prompt");
+    }
+
+    /// Seed 31266: when the leader's disk resumed, a younger write became the oldest, and was allowed a smaller skew.
+    #[test]
+    fn skew_after_a_shared_stall_follows_the_whole_stall() {
+        let mut monitor = new_monitor();
+        let commit = commit(280, 5)
+            .map(|commit| RemoteCommit { oldest_write_age: Duration::from_millis(280), ..commit });
+        assert!(!lags(&mut monitor, (155, 315), commit, false));
+        assert_eq!(monitor.deadline(), Some(at(350)));
     }
 
     #[test]
