@@ -7,7 +7,6 @@ use memmap2::{Advice, MmapMut};
 use nix::fcntl::OFlag;
 use std::fs::File;
 use std::io::{IoSlice, Write};
-use std::os::fd::AsRawFd;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::sync::Arc;
@@ -132,7 +131,7 @@ impl RingFile {
             if self.offset + bytes > self.file_bytes {
                 self.offset = 0;
             }
-            if nix::sys::uio::pwritev(self.file.as_raw_fd(), slices, self.offset.try_into()?)? != bytes {
+            if nix::sys::uio::pwritev(&self.file, slices, self.offset.try_into()?)? != bytes {
                 return Err("a write was short".into());
             }
             self.offset += bytes;

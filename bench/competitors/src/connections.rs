@@ -6,11 +6,11 @@ use crate::Result;
 use bytes::{Buf, Bytes};
 use mio::net::{TcpListener, TcpStream};
 use mio::{Events, Interest, Poll, Token, Waker};
-use nix::poll::{PollFd, PollFlags};
+use nix::poll::{PollFd, PollFlags, PollTimeout};
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind, IoSlice, Read, Write};
 use std::net::SocketAddr;
-use std::os::fd::AsRawFd;
+use std::os::fd::AsFd;
 use std::time::Duration;
 
 /// The maximum number of buffers in one vectored system call (`IOV_MAX`).
@@ -115,7 +115,12 @@ impl ConnectionSet {
                 Some(0) => return Err(CONNECTION_CLOSED.into()),
                 Some(bytes) => buffer = &mut buffer[bytes..],
                 // A timeout of -1 waits without a limit.
-                None => _ = nix::poll::poll(&mut [PollFd::new(stream.as_raw_fd(), PollFlags::POLLIN)], -1)?,
+                None => {
+                    _ = nix::poll::poll(
+                        &mut [PollFd::new(stream.as_fd(), PollFlags::POLLIN)],
+                        PollTimeout::NONE,
+                    )?
+                }
             }
         }
         Ok(())

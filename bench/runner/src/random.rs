@@ -1,7 +1,7 @@
 //! Deterministic random numbers for arrival times and payloads, using SplitMix64 (Steele, Lea, Flood 2014).
 
 use rand_xoshiro::SplitMix64;
-use rand_xoshiro::rand_core::{RngCore, SeedableRng};
+use rand_xoshiro::rand_core::{Rng, SeedableRng};
 
 /// SplitMix64 adds this to its state before each number.
 const INCREMENT: u64 = 0x9E37_79B9_7F4A_7C15;

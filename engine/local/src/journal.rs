@@ -28,8 +28,7 @@ const FLAG_LAST: u8 = 1;
 
 /// Appends the encoding of `value` to `out`.
 pub(crate) fn encode(value: &impl Serialize, out: &mut Vec<u8>) {
-    *out = postcard::to_extend(value, std::mem::take(out))
-        .expect("encoding a value of known length into a vector cannot fail");
+    postcard::to_extend(value, out).expect("encoding a value of known length into a vector cannot fail");
 }
 
 /// Fills `out` with the next record of a commit whose unwritten bytes are `remaining`. Returns how many of those bytes

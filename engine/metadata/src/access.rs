@@ -90,11 +90,11 @@ impl From<Grant> for (u8, String) {
 }
 
 impl TryFrom<(u8, String)> for Grant {
-    type Error = postcard::Error;
+    type Error = &'static str;
 
-    fn try_from((code, name): (u8, String)) -> postcard::Result<Grant> {
+    fn try_from((code, name): (u8, String)) -> Result<Grant, Self::Error> {
         Ok(Grant {
-            permission: postcard::from_bytes(&[code & !EXACT_BIT])?,
+            permission: postcard::from_bytes(&[code & !EXACT_BIT]).map_err(|_| "unknown permission")?,
             name,
             is_exact: code & EXACT_BIT != 0,
         })

@@ -452,7 +452,7 @@ impl Command {
     /// Returns the payload of the command's log record. [`Command::decode`] accepts every such payload. Limits are only
     /// checked by `apply`, so that the outcome can give the reason for a rejection.
     pub fn encode(&self) -> Vec<u8> {
-        postcard::to_allocvec(self).expect("commands always serialize")
+        postcard::to_vec(self).expect("commands always serialize")
     }
 
     /// Decodes a command as a client sends it. Returns `None` if the bytes are not a command that this version knows.

@@ -3,5 +3,5 @@
 
 /// Serializes a part of the state, without a length prefix.
 pub(crate) fn encode(part: &impl serde::Serialize) -> Vec<u8> {
-    postcard::to_allocvec(part).expect("the state consists only of numbers, strings and lists")
+    postcard::to_vec(part).expect("the state consists only of numbers, strings and lists")
 }

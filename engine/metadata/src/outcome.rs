@@ -52,7 +52,7 @@ pub enum Outcome {
 impl Outcome {
     /// Appends the encoded outcome to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
-        out.extend(postcard::to_allocvec(self).expect("an outcome always serializes"));
+        out.extend(postcard::to_vec(self).expect("an outcome always serializes"));
     }
 
     /// Decodes the result of appending a command to the core's log. Returns `None` if the bytes are not an outcome.

@@ -309,7 +309,7 @@ pub struct NodeView {
 impl Query {
     /// Returns the encoding.
     pub fn encode(&self) -> Vec<u8> {
-        postcard::to_allocvec(self).expect("a query always serializes")
+        postcard::to_vec(self).expect("a query always serializes")
     }
 
     /// Decodes a query. Returns `None` if the bytes are not a query that this version knows.
@@ -324,7 +324,7 @@ impl Query {
 impl QueryResponse {
     /// Returns the encoding, of at most [`RESPONSE_BYTES_MAX`] bytes.
     pub fn encode(&self) -> Vec<u8> {
-        postcard::to_allocvec(self).expect("a response always serializes")
+        postcard::to_vec(self).expect("a response always serializes")
     }
 
     /// Decodes a response. Returns `None` if the bytes are not a valid response.
@@ -340,7 +340,7 @@ fn fill_page<T: Serialize>(views: impl Iterator<Item = T>) -> (Vec<T>, Option<T>
     let mut page = Vec::new();
     let mut bytes = OVERHEAD_BYTES;
     for view in views {
-        bytes += postcard::experimental::serialized_size(&view).unwrap_or(RESPONSE_BYTES_MAX);
+        bytes += postcard::serialized_size(&view).unwrap_or(RESPONSE_BYTES_MAX);
         if bytes > RESPONSE_BYTES_MAX {
             return (page, Some(view));
         }
@@ -518,12 +518,12 @@ mod tests {
     fn responses_and_outcomes_tolerate_extension_tail() {
         let log = LogView::new(&LogInfo::new(LogId(7), "a".into(), PrincipalId(8), 9, 3));
         let documented_encoding = [7, 1, b'a', 0, 9, 0, 0, 0, 0x80, 0x80, 0x80, 1, 0, 0, 0, 3, 0, 0, 8, 0, 0];
-        assert_eq!(postcard::to_allocvec(&log.info).unwrap(), documented_encoding);
+        assert_eq!(postcard::to_vec(&log.info).unwrap(), documented_encoding);
         let response = QueryResponse::Logs { logs: vec![log.clone(); 2], more: true };
-        let extended = postcard::to_allocvec(&(&response, vec![5u32, 6])).unwrap();
+        let extended = postcard::to_vec(&(&response, vec![5u32, 6])).unwrap();
         assert_eq!(QueryResponse::decode(&extended), Some(response));
         let outcome = crate::Outcome::Log(log);
-        let extended = postcard::to_allocvec(&(&outcome, 5u32)).unwrap();
+        let extended = postcard::to_vec(&(&outcome, 5u32)).unwrap();
         assert_eq!(crate::Outcome::decode(&extended), Some(outcome));
     }
 

@@ -94,8 +94,8 @@ fn write_chunk(out: &mut Vec<u8>, part: &impl serde::Serialize) {
 
 /// Returns the chunk of the history in small parts.
 fn encode_history(history: ChangeHistory) -> impl Iterator<Item = Vec<u8>> + Send {
-    let chunk_bytes = postcard::experimental::serialized_size(&history)
-        .expect("the history consists only of numbers and lists");
+    let chunk_bytes =
+        postcard::serialized_size(&history).expect("the history consists only of numbers and lists");
     std::iter::once(length_prefix(chunk_bytes).to_vec()).chain(history.into_encoded_parts())
 }
 

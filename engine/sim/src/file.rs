@@ -91,10 +91,8 @@ pub enum FileAccess {
 fn for_each_page(offset: u64, data: &[Bytes], mut f: impl FnMut(u64, &[u8; PAGE_BYTES])) {
     let mut page = offset / PAGE;
     for buffer in data {
-        for chunk in buffer.chunks_exact(PAGE_BYTES) {
-            if let Some(bytes) = chunk.first_chunk() {
-                f(page, bytes);
-            }
+        for bytes in buffer.as_chunks().0 {
+            f(page, bytes);
             page += 1;
         }
     }

@@ -2,7 +2,7 @@
 //! show that two runs behaved identically.
 
 use rand_xoshiro::SplitMix64;
-use rand_xoshiro::rand_core::{RngCore, SeedableRng};
+use rand_xoshiro::rand_core::{Rng, SeedableRng};
 use std::collections::VecDeque;
 
 /// A rolling hash of a run and, if enabled, its most recent events as text.

@@ -85,7 +85,7 @@ impl FileFormat {
 }
 
 fn encode_body(value: &impl Serialize) -> Vec<u8> {
-    postcard::to_allocvec(value).expect("formats contain only numbers, strings and sequences of known length")
+    postcard::to_vec(value).expect("formats contain only numbers, strings and sequences of known length")
 }
 
 /// Returns `magic`, checksum, version, length and `body`, padded with zeros to a multiple of `pad_to`. The checksum

@@ -78,7 +78,7 @@ pub(crate) struct SavedUsers {
 
 impl SavedCore {
     pub(crate) fn encode(&self) -> Vec<u8> {
-        postcard::to_allocvec(self).expect("serializing into a vector cannot fail")
+        postcard::to_vec(self).expect("serializing into a vector cannot fail")
     }
 }
 

@@ -29,6 +29,8 @@ mod signals;
 mod systemd;
 
 use std::process::ExitCode;
+// This crate has no code, and only enables features of other dependencies.
+use tidelog_workspace_hack as _;
 
 /// Runs the command given by this process's arguments, and returns its exit code.
 pub fn main() -> ExitCode {

@@ -168,7 +168,7 @@ impl tracing_subscriber::fmt::MakeWriter<'_> for EventWriter {
 fn to_single_line(event: &[u8]) -> Vec<u8> {
     let text =
         event.trim_ascii_end().iter().map(|byte| if matches!(byte, b'\n' | b'\r') { b' ' } else { *byte });
-    text.chain([b'\n']).collect()
+    text.chain(*b"\n").collect()
 }
 
 impl Write for EventWriter {

@@ -5,7 +5,7 @@
 
 use core::time::Duration;
 use rand_xoshiro::SplitMix64;
-use rand_xoshiro::rand_core::{RngCore, SeedableRng};
+use rand_xoshiro::rand_core::{Rng, SeedableRng};
 use tidelog_types::Monotonic;
 
 /// The wait is divided by this factor after the leader's process has exited.

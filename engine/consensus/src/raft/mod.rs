@@ -125,7 +125,7 @@ use membership::{Membership, PerNode};
 use missing_reports::MissingReports;
 use progress::Progress;
 use rand_xoshiro::SplitMix64;
-use rand_xoshiro::rand_core::{RngCore, SeedableRng};
+use rand_xoshiro::rand_core::{Rng, SeedableRng};
 use removal_notices::RemovalNotices;
 use std::sync::Arc;
 use tidelog_types::memory::LazyBox;

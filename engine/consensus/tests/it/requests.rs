@@ -20,7 +20,7 @@ struct Options<'a>(&'a [&'a str]);
 
 impl<'a> Options<'a> {
     fn word(self, name: &str) -> Option<&'a str> {
-        self.0.chunks_exact(2).find(|pair| pair[0] == name).map(|pair| pair[1])
+        self.0.as_chunks().0.iter().find(|[key, _]| *key == name).map(|[_, value]| *value)
     }
 
     fn get<T: FromStr>(self, name: &str) -> Result<Option<T>, String> {

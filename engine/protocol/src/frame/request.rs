@@ -135,8 +135,7 @@ pub fn request_payload(request: &Request) -> Bytes {
 }
 
 fn encode_operation(operation: &Operation) -> Vec<u8> {
-    postcard::to_allocvec(operation)
-        .expect("an operation holds only numbers and strings, so it always serializes")
+    postcard::to_vec(operation).expect("an operation holds only numbers and strings, so it always serializes")
 }
 
 /// The inverse of `encode_operation`. Returns `None` if the bytes are not exactly one encoded operation.

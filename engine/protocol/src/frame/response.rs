@@ -226,8 +226,7 @@ pub fn encode_appended(
 }
 
 fn to_bytes(body: &impl serde::Serialize) -> Vec<u8> {
-    postcard::to_allocvec(body)
-        .expect("a response body holds only numbers and strings, so it always serializes")
+    postcard::to_vec(body).expect("a response body holds only numbers and strings, so it always serializes")
 }
 
 /// Decodes the `extra` bytes of a response. Ignores trailing fields that a later release may have added

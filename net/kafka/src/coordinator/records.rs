@@ -35,7 +35,7 @@ pub(crate) enum GroupRecord {
 
 impl GroupRecord {
     pub(super) fn encode(&self, group: &str) -> Vec<u8> {
-        postcard::to_allocvec(&(group, self)).expect("group records contain only numbers, strings and lists")
+        postcard::to_vec(&(group, self)).expect("group records contain only numbers, strings and lists")
     }
 
     /// Lowers the record's time to the timestamp of its log entry. The coordinator stores an estimate that is slightly

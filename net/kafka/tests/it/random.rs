@@ -1,7 +1,7 @@
 //! Seeded random numbers for the randomized tests.
 
 use rand_xoshiro::Xoshiro256PlusPlus;
-use rand_xoshiro::rand_core::{RngCore, SeedableRng};
+use rand_xoshiro::rand_core::{Rng, SeedableRng};
 
 /// Returns the factor by which `TIDELOG_TEST_ROUNDS` lengthens the randomized tests. The default is 1.
 pub(crate) fn rounds() -> u64 {

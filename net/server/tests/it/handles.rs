@@ -133,7 +133,7 @@ fn writers_preserve_order_across_leader_failover() {
     let flushes = writers.map(|writer| writer.flush());
     flushes.into_iter().for_each(|flush| flush.wait().unwrap());
     let records = client.partition_by_id(PARTITION).read(..).at_most(4096).wait().unwrap();
-    for writer_id in [b'0', b'1'] {
+    for writer_id in *b"01" {
         let payloads = records
             .iter()
             .filter(|record| record.payload[0] == writer_id)

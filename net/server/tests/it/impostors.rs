@@ -117,7 +117,7 @@ fn assert_hides(received: &[u8], secrets: impl IntoIterator<Item = u64>) {
             !received.windows(8).any(|b| b == secret.to_le_bytes() || b == secret.to_be_bytes()),
             "{text}"
         );
-        let varint = postcard::to_allocvec(&secret).unwrap();
+        let varint = postcard::to_vec(&secret).unwrap();
         assert!(!received.windows(varint.len()).any(|bytes| bytes == varint), "{text}");
         assert!(!text.contains(&format!("{secret:x}")) && !text.contains(&secret.to_string()), "{text}");
     }

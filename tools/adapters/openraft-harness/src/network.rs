@@ -6,9 +6,9 @@ use crate::{Record, Types};
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::RPCOption;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, VoteRequest, VoteResponse,
 };
-use openraft::type_config::alias::{SnapshotMetaOf, SnapshotOf, VoteOf};
+use openraft::type_config::alias::{LogIdOf, SnapshotMetaOf, SnapshotOf, VoteOf};
 use openraft::{EmptyNode, RaftNetworkFactory, RaftNetworkV2};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -17,6 +17,24 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
+
+/// An [`AppendResult`], which openraft does not serialize, without the optional hint of a conflict.
+#[derive(Serialize, Deserialize)]
+pub(crate) enum AppendResponse {
+    Accepted(Option<LogIdOf<Types>>),
+    Conflict(LogIdOf<Types>),
+    HigherVote(VoteOf<Types>),
+}
+
+impl From<AppendResult<Types>> for AppendResponse {
+    fn from(result: AppendResult<Types>) -> AppendResponse {
+        match result {
+            Ok(last) => AppendResponse::Accepted(last),
+            Err(AppendError::Conflict { log_id, .. }) => AppendResponse::Conflict(log_id),
+            Err(AppendError::HigherVote(vote)) => AppendResponse::HigherVote(vote),
+        }
+    }
+}
 
 #[derive(Serialize, Deserialize)]
 pub enum Request {
@@ -86,8 +104,12 @@ impl RaftNetworkV2<Types> for Peer {
         &mut self,
         request: AppendEntriesRequest<Types>,
         _: RPCOption,
-    ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
-        Ok(self.call(Request::Append(request)).await.map_err(|error| Unreachable::new(&error))?)
+    ) -> Result<AppendResult<Types>, RPCError<Types>> {
+        Ok(match self.call(Request::Append(request)).await.map_err(|error| Unreachable::new(&error))? {
+            AppendResponse::Accepted(last) => Ok(last),
+            AppendResponse::Conflict(log_id) => Err(AppendError::Conflict { log_id, hint: None }),
+            AppendResponse::HigherVote(vote) => Err(AppendError::HigherVote(vote)),
+        })
     }
 
     async fn vote(

@@ -1,7 +1,7 @@
 //! One node process of the three-node openraft cluster that the tests and the benchmark run. It serves Raft messages
 //! and client requests on a Unix socket.
 
-use crate::network::{Network, Request, encode_frame, receive, socket_path};
+use crate::network::{AppendResponse, Network, Request, encode_frame, receive, socket_path};
 use crate::raft_log_store::RaftLogStore;
 use crate::state_machine::StateMachine;
 use crate::{Record, Result, Types};
@@ -41,9 +41,6 @@ pub async fn run(dir: &Path, id: u64, store: &str) -> Result<()> {
         election_timeout_max: 2000,
         install_snapshot_timeout: 5000,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(50_000),
-        // With the default setting, this version of openraft loses acknowledged writes. The README of
-        // `tidelog-openraft` explains how.
-        enable_leader_restore: Some(false),
         ..Config::default()
     };
     match store {
@@ -92,7 +89,9 @@ async fn serve_connection(mut stream: UnixStream, raft: Raft, machine: StateMach
     }
     loop {
         let response = match receive(&mut stream).await? {
-            Request::Append(request) => encode_response(raft.append_entries(request).await),
+            Request::Append(request) => {
+                encode_response(raft.append_entries(request).await.map(AppendResponse::from))
+            }
             Request::Vote(request) => encode_response(raft.vote(request).await),
             Request::Snapshot(vote, meta, snapshot) => encode_response(
                 raft.install_full_snapshot(vote, SnapshotOf::<Types, _> { meta, snapshot }).await,

@@ -13,7 +13,7 @@ use crate::command::tidelog;
 use crate::history::{Load, check_all_logs, read_local};
 use crate::node::ProcessExt;
 use rand_xoshiro::SplitMix64;
-use rand_xoshiro::rand_core::{RngCore, SeedableRng};
+use rand_xoshiro::rand_core::{Rng, SeedableRng};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::FileExt;

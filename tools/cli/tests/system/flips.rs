@@ -16,7 +16,7 @@ use crate::corruption_targets::{Kind, Target, find_targets, flip, try_flip};
 use crate::history::{ReportedRecord, check_all_logs};
 use crate::node::ProcessExt;
 use rand_xoshiro::SplitMix64;
-use rand_xoshiro::rand_core::{RngCore, SeedableRng};
+use rand_xoshiro::rand_core::{Rng, SeedableRng};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::fmt::Write as _;

@@ -84,7 +84,7 @@ fn compare<M: Wire, T: Decodable + Encodable>(data: &Bytes, api: &Api, version: 
 /// the count 1 in the classic layout, and as 2 in the compact layout of flexible versions.
 #[test]
 fn codecs_agree_on_messages_of_small_byte_values() {
-    use rand_xoshiro::rand_core::{RngCore, SeedableRng};
+    use rand_xoshiro::rand_core::{Rng, SeedableRng};
     let mut random = rand_xoshiro::SplitMix64::seed_from_u64(1);
     for byte_values in [[0, 0, 0, 0, 0, 0, 0, 1], [0, 0, 0, 0, 1, 1, 2, 2]].repeat(20_000) {
         message(&[(); 160].map(|()| byte_values[random.next_u32() as usize % 8]));

@@ -9,7 +9,7 @@ use super::requests::{self, Client, Request};
 use crate::world::{PartitionKind, World};
 use episodes::Episode;
 use rand_xoshiro::SplitMix64;
-use rand_xoshiro::rand_core::{RngCore, SeedableRng};
+use rand_xoshiro::rand_core::{Rng, SeedableRng};
 use tidelog_types::{Control, Index, NodeId};
 
 /// The kinds of events.

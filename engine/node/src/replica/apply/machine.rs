@@ -618,7 +618,7 @@ impl Machine {
         }
         // An on-disk state may skip ahead to the log floor or the snapshot mark if the entries in between contain no
         // records.
-        let state_end = Some(self.end_offset).filter(|_| is_healthy && self.is_on_disk());
+        let state_end = (is_healthy && self.is_on_disk()).then_some(self.end_offset);
         let has_all_records_up_to =
             |index: &Index| state_end.is_some() && replica.log().end_after(*index) == state_end;
         self.applied = [log_floor, snapshot_mark.index]

@@ -424,7 +424,7 @@ impl Monitor {
                 self.moves.insert(id, (matched_sum, since));
                 stuck_for = inputs.now.since(since);
             }
-            stuck_move = stuck_move.or(Some(wait).filter(|_| stuck_for >= MOVE_STUCK_AFTER));
+            stuck_move = stuck_move.or((stuck_for >= MOVE_STUCK_AFTER).then_some(wait));
         }
         let WaitStatus { subject, waits_for, waited_ms, command, .. } = stuck_move?;
         Some(format!("{subject} has waited {} s for {waits_for}; to resolve: `{command}`", waited_ms / 1000))

@@ -1,5 +1,5 @@
 use super::*;
-use rand_xoshiro::rand_core::{RngCore, SeedableRng};
+use rand_xoshiro::rand_core::{Rng, SeedableRng};
 
 const RECORD_BYTES: u64 = SPAN_BYTES / 4;
 const EPOCH: RecoveryEpoch = RecoveryEpoch(0);

@@ -4,7 +4,7 @@
 //! sent, the responses and their times, and the records that each replica returns.
 
 use rand_xoshiro::SplitMix64;
-use rand_xoshiro::rand_core::{RngCore, SeedableRng};
+use rand_xoshiro::rand_core::{Rng, SeedableRng};
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;

@@ -4,7 +4,7 @@
 //! reproducible. The failing input is saved in `replay-input.bin`.
 
 use rand_xoshiro::SplitMix64;
-use rand_xoshiro::rand_core::{RngCore, SeedableRng};
+use rand_xoshiro::rand_core::{Rng as _, SeedableRng};
 use std::path::Path;
 use tidelog_fuzz::TARGETS;
 
