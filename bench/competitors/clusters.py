@@ -76,7 +76,7 @@ def go_version(module):
 
 
 def build_java(jars, classes, *names):
-    build_step('javac', '-proc:none', '-cp', f'{jars}/*', '-d', classes, *(SOURCES / f'jvm/{name}.java' for name in ('Load', *names)))
+    build_step('javac', '--release', '25', '-proc:none', '-cp', f'{jars}/*', '-d', classes, *(SOURCES / f'jvm/{name}.java' for name in ('Load', *names)))
 
 
 def jar_version(jars, name):
@@ -96,7 +96,7 @@ def remove_files(folder):
 
 def build_emulated_disk():
     BUILT.mkdir(parents=True, exist_ok=True)
-    build_step('cc', '-O2', '-Wall', '-Werror', '-shared', '-fPIC', '-o', BUILT / 'emulated_disk.so', SOURCES / 'emulated_disk.c')
+    build_step('cc', '-std=c23', '-O2', '-Wall', '-Werror', '-shared', '-fPIC', '-o', BUILT / 'emulated_disk.so', SOURCES / 'emulated_disk.c')
 
 
 def as_appends(cell, records):
@@ -515,7 +515,7 @@ class BookKeeper(JvmSystem):
         pom, fetched = SOURCES / 'jvm/pom.xml', self.JARS / 'pom.xml'
         if not fetched.exists() or fetched.read_text() != pom.read_text():
             shutil.rmtree(self.JARS, ignore_errors=True)
-            build_step('mvn', '-q', '-B', '-f', pom, 'org.apache.maven.plugins:maven-dependency-plugin:3.8.1:copy-dependencies',
+            build_step('mvn', '-q', '-B', '-f', pom, 'org.apache.maven.plugins:maven-dependency-plugin:3.11.0:copy-dependencies',
                        '-DincludeScope=runtime', f'-DoutputDirectory={self.JARS}')
             shutil.copy(pom, fetched)
         build_java(self.JARS, self.CLASSES, 'BookKeeperLoad', 'BookieServer')

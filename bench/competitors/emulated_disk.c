@@ -21,10 +21,10 @@ static int (*real_fsync)(int), (*real_fdatasync)(int);
 static int (*real_msync)(void *, size_t, int);
 static ssize_t (*real_pwritev2)(int, const struct iovec *, int, off_t, int);
 
-__attribute__((constructor)) static void load_model(void) {
+[[gnu::constructor]] static void load_model(void) {
     const char *path = getenv("EMULATED_DISK");
     int file = path ? open(path, O_RDONLY | O_CLOEXEC) : -1;
-    model = mmap(NULL, sizeof *model, PROT_READ, MAP_SHARED, file, 0);
+    model = mmap(nullptr, sizeof *model, PROT_READ, MAP_SHARED, file, 0);
     if (model == MAP_FAILED) {
         perror("cannot map the file that EMULATED_DISK names");
         exit(1);
@@ -39,7 +39,7 @@ __attribute__((constructor)) static void load_model(void) {
 // Returns the time at which a write that begins now ends. A usual write varies by 20%, and a slow one takes two to four
 // times as long.
 static struct timespec end_of_write(void) {
-    static __thread unsigned seed;
+    static thread_local unsigned seed;
     struct timespec end;
     clock_gettime(CLOCK_MONOTONIC, &end);
     if (!seed) seed = end.tv_nsec ^ gettid();
@@ -50,7 +50,7 @@ static struct timespec end_of_write(void) {
 }
 
 static int sleep_until(struct timespec end) {
-    while (clock_nanosleep(CLOCK_MONOTONIC, TIMER_ABSTIME, &end, NULL)) {}
+    while (clock_nanosleep(CLOCK_MONOTONIC, TIMER_ABSTIME, &end, nullptr)) {}
     return 0;
 }
 

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Compares Tidelog's gateway with Apache Kafka, on three nodes. Kafka's own tools drive both. Needs Java 17 and Maven.
+"""Compares Tidelog's gateway with Apache Kafka, on three nodes. Kafka's own tools drive both. Needs Java 25 and Maven.
 
   bench/competitors/kafka.py --dir /mnt/disk
 
@@ -176,7 +176,7 @@ def rows(system_run, options):
 
 def compare(options):
     if subprocess.call([apache.SOURCES / 'fetch', 'kafka']):
-        raise Failure('Kafka could not be fetched. Install Java 17 and Maven')
+        raise Failure('Kafka could not be fetched. Install Java 25 and Maven')
     options.tidelog = options.tidelog or build('tidelog', '-p', 'tidelog-cli')
     with SystemRun(options, None, 0, options.seconds) as system_run:
         # Without a payload file, the tool generates each byte at random, which becomes the bottleneck for both systems.
