@@ -252,7 +252,7 @@ class Run:
                 await asyncio.sleep(3 / AUDIT_LINES_A_SECOND)
 
         async with self.unchanged():
-            await asyncio.gather(*map(send, self.ports, [iter(table)] * len(self.ports)))
+            await asyncio.gather(*map(send, self.ports, [iter(table)] * len(self.ports), strict=True))
         leaders = {it['partition']: it['leader'] for it in (await self.run_json('status'))[0]['partitions']}
         for request, roles in table:
             for role in sorted(roles - {'admin'}):
