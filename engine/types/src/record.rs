@@ -733,6 +733,7 @@ impl RecordHeader {
     ///
     /// # Panics
     /// If `out` is shorter than [`Self::header_bytes`].
+    #[inline]
     pub fn encode(&self, out: &mut [u8]) {
         let header_bytes = self.header_bytes();
         let out = &mut out[..header_bytes];

@@ -196,7 +196,7 @@ impl<S: DerivedState> LogDurability<S> {
 
     /// See [`Watermarks::low_water`].
     #[inline]
-    fn low_water(&self) -> Index {
+    pub fn low_water(&self) -> Index {
         self.replaced_log()
             .map_or(self.log.snapshot_point().index.next(), |replaced| replaced.watermarks.low_water)
     }

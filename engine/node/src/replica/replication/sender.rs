@@ -60,8 +60,7 @@ impl EntrySender<'_> {
         let last_readable = self.log.wal().readable(id);
         let watermarks = self.replica.watermarks();
         self.replicator.observe_commits(self.clock.now, watermarks.high_water, watermarks.last);
-        let last_sendable =
-            if leader_first { last_readable.min(self.replica.watermarks().durable) } else { last_readable };
+        let last_sendable = if leader_first { last_readable.min(watermarks.durable) } else { last_readable };
         if self.replica.leading_view().and_then(|leading| leading.next_recipient(0, last_sendable)).is_some()
         {
             self.send_to_peers(last_sendable);

@@ -110,7 +110,7 @@ impl Retainer {
     #[inline]
     pub(crate) fn deadline(&self, view: RetentionView<'_>) -> Option<Monotonic> {
         let next_maintenance = self.last_maintenance_at.after(MAINTENANCE_INTERVAL);
-        let low_water = view.replica.watermarks().low_water;
+        let low_water = view.replica.durability().low_water();
         if view.removable_below() > low_water {
             return Some(next_maintenance);
         }
@@ -133,7 +133,7 @@ impl Retainer {
         next_maintenance: Monotonic,
     ) -> Option<Monotonic> {
         let applied_index = view.applier.applied_or_floor();
-        let low_water = view.replica.watermarks().low_water;
+        let low_water = view.replica.durability().low_water();
         // A leader whose write is overdue also applies entries that are not durable here, and may have to retry those.
         let last_applicable = match machine.retry_at() {
             Some(_) if view.replica.is_leader() => view.replica.durability().committed_after(applied_index),
@@ -260,7 +260,7 @@ impl Retainer {
         if view.replica.status().low_water_pending {
             return None;
         }
-        let low_water = view.replica.watermarks().low_water;
+        let low_water = view.replica.durability().low_water();
         let removable_below = view.removable_below();
         if removable_below <= low_water {
             return None;
@@ -317,7 +317,7 @@ impl Retainer {
         }
         // If an unknown entry were removed, its effect on the log's state could never be learned, and this replica
         // could not lead again, even after a restart.
-        let search_from = view.replica.watermarks().low_water.max(Index(1));
+        let search_from = view.replica.durability().low_water().max(Index(1));
         // Entries that no replica has are skipped, but later ones may still be repaired.
         let unrepairable = view
             .unrepairable()
@@ -389,7 +389,7 @@ impl Retainer {
         min_index: Index,
     ) -> Option<Position> {
         let snapshot_mark = view.replica.log().snapshot();
-        let log_continues = snapshot_mark.index.next() >= view.replica.watermarks().low_water;
+        let log_continues = snapshot_mark.index.next() >= view.replica.durability().low_water();
         if view.snapshot_index() == Index::ZERO || snapshot_mark.index < min_index || !log_continues {
             // Retain the log for the next snapshot, which is usable only if the log continues right after it.
             let awaited_index = self.fetchers.remove(&to).map(|fetcher| fetcher.covered_index);
@@ -471,7 +471,7 @@ impl Retainer {
     /// Whether the log from `first` on still exists and is within the limits.
     fn may_retain_for_fetchers(&self, view: RetentionView<'_>, first: Index) -> bool {
         let bytes_max = if self.shortage.is_short { 0 } else { self.options.fetcher_bytes };
-        first >= view.replica.watermarks().low_water
+        first >= view.replica.durability().low_water()
             && view.replica.log().bytes_from(first) <= bytes_max.max(self.options.follower_bytes)
     }
 
