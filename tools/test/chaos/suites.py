@@ -53,7 +53,7 @@ def franz_go(_):
 def rskafka(_):
     """The tests with a client in Java, SASL or a proxy skip themselves, and are left out."""
     os.environ.update(TEST_INTEGRATION='1', TEST_BROKER_IMPL='kafka', KAFKA_CONNECT=BROKERS)
-    for program in sorted((JUDGES / 'rskafka/target/debug/deps').iterdir()):
+    for program in sorted(JUDGES.glob('rskafka/target/debug/build/rskafka/*/out/*')):
         if re.fullmatch(r'(client|consumer|producer|produce_consume)-\w+', program.name):
             for name in re.findall(r'^(?!.*(?:java|sasl|socks))(\w+): test', output(program, '--list'), re.M):
                 yield name, (program, '--exact', name), ' 1 passed'
