@@ -29,7 +29,12 @@ impl EarlyMessages {
 
     /// Drops the messages from a peer's shard whose channel broke.
     pub(in crate::shard) fn forget(&mut self, peer: PeerShard) {
-        self.0.retain(|(_, from, message)| *from != peer.node || !peer.owns_partition(message.partition));
+        self.discard(|from, message| from == peer.node && peer.owns_partition(message.partition));
+    }
+
+    /// Drops the messages for which `is_outdated` returns true, given the sender and the message.
+    pub(in crate::shard) fn discard(&mut self, is_outdated: impl Fn(NodeId, &PeerMessage) -> bool) {
+        self.0.retain(|(_, from, message)| !is_outdated(*from, message));
     }
 
     /// Drops the expired messages, and removes and returns the messages whose replicas have started.

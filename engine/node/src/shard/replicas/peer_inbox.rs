@@ -17,6 +17,8 @@ use super::peer_backlog::PeerBacklog;
 use super::replica_set::ReplicaSet;
 use crate::model::transport::{PeerBody, PeerMessage, PeerShard, ShardHeartbeat};
 use crate::replica::Context;
+use crate::services::Liveness;
+use std::collections::BTreeSet;
 use tidelog_consensus::{ImmediateMessage, Input, Member, Message, Observation};
 use tidelog_types::memory::RETAINED_QUEUE_CAPACITY;
 use tidelog_types::{Monotonic, NodeId, PartitionId, Position};
@@ -227,6 +229,9 @@ impl PeerInbox {
         if self.heartbeats.is_empty() && cx.network.liveness.deadline().is_none_or(|at| cx.clock.now < at) {
             return;
         }
+        if self.has_unrouted() || self.has_early_messages() {
+            self.drop_messages_of_ended_leaderships(cx.network.liveness);
+        }
         for (from, heartbeat) in &self.heartbeats {
             deliver_heartbeat(running, cx, *from, heartbeat);
         }
@@ -236,6 +241,38 @@ impl PeerInbox {
         report_heartbeat_timeouts(running, cx);
         self.heartbeats.clear();
     }
+
+    /// A replica that has yet to start misses the report that a leadership has ended. If it got that leader's earlier
+    /// messages afterwards, it would quiesce under a node that no longer leads.
+    fn drop_messages_of_ended_leaderships(&mut self, liveness: &Liveness) {
+        for (peer, heartbeat) in &self.heartbeats {
+            let have_all_ended = liveness.ends_wal_epoch(*peer, heartbeat);
+            if !have_all_ended && heartbeat.ended.is_empty() {
+                continue;
+            }
+            let ended = BTreeSet::from_iter(heartbeat.ended.iter().map(|(id, _)| *id));
+            let is_outdated = |from: NodeId, message: &PeerMessage| {
+                from == peer.node
+                    && peer.owns_partition(message.partition)
+                    && is_from_leader(message)
+                    && (have_all_ended || ended.contains(&message.partition))
+            };
+            self.early_messages.discard(is_outdated);
+            self.unrouted_messages.retain(|(from, message)| !is_outdated(*from, message));
+        }
+    }
+}
+
+/// Whether only a leader sends this kind of message.
+fn is_from_leader(message: &PeerMessage) -> bool {
+    matches!(
+        &message.message,
+        PeerBody::Raft(Message::Immediate(
+            ImmediateMessage::Append(_)
+                | ImmediateMessage::SnapshotPoint { .. }
+                | ImmediateMessage::Heartbeat { .. }
+        ))
+    )
 }
 
 /// Returns the replica to create for a message that is addressed to a replica this node does not have. The message must
@@ -245,14 +282,6 @@ fn replica_to_create(
     absent: &AbsentReplicas,
     message: &PeerMessage,
 ) -> Option<(PartitionId, Position)> {
-    let is_from_leader = matches!(
-        &message.message,
-        PeerBody::Raft(Message::Immediate(
-            ImmediateMessage::Append(_)
-                | ImmediateMessage::SnapshotPoint { .. }
-                | ImmediateMessage::Heartbeat { .. }
-        ))
-    );
     let id = message.partition;
     let added_at = message.replicas.to;
     let existing_replica = running.get(id).map(|local_replica| local_replica.replica());
@@ -266,7 +295,7 @@ fn replica_to_create(
     // Ignore a message for an earlier data directory of this node, which may have acknowledged entries as this
     // replica.
     let is_for_this_directory = message.replicas.directory == absent.directory();
-    (is_from_leader && is_for_this_directory && added_at > known_added_at).then_some((id, added_at))
+    (is_from_leader(message) && is_for_this_directory && added_at > known_added_at).then_some((id, added_at))
 }
 
 /// Passes the contents of a shard heartbeat to the replicas that they concern.
@@ -408,6 +437,28 @@ mod tests {
             PeerMessage { message: PeerBody::Deleted { is_response: false }, ..append(P) },
         );
         assert!(inbox.has_unrouted() && !inbox.has_messages());
+    }
+
+    /// Seed 35949: the replica started after the report, and stayed quiesced under its former leader.
+    #[test]
+    fn early_messages_end_with_their_leadership() {
+        let mut inbox = PeerInbox::default();
+        let mut running = followers(&[]);
+        inbox.receive(PEER.node, append(P));
+        inbox.receive(PEER.node, append(Q));
+        deliver(&mut inbox, &mut running);
+        inbox.buffer_unrouted(Monotonic(10), |_| true);
+        // This message arrives in the same tick as the report.
+        inbox.receive(PEER.node, append(P));
+        deliver(&mut inbox, &mut running);
+        inbox.receive_heartbeat(PEER, heartbeat_that_ends_role_in(P));
+        inbox.process_heartbeats(&mut running, &mut TestContext::default().cx());
+        inbox.buffer_unrouted(Monotonic(10), |_| true);
+
+        let mut running = followers(&[P, Q]);
+        inbox.receive_early(&running, Monotonic(1));
+        deliver(&mut inbox, &mut running);
+        assert_eq!(poll(&mut running), [Q]);
     }
 
     #[test]
