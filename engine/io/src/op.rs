@@ -97,7 +97,7 @@ pub enum OpenMode {
 pub const BUFFERS_MAX: usize = 1024;
 
 /// A list of buffers that form one byte sequence. A list with a single buffer does not allocate.
-pub type BufferList = smallvec::SmallVec<Bytes, 1>;
+pub type BufferList = smallvec::SmallVec<[Bytes; 1]>;
 
 /// An I/O operation. Paths are absolute or relative to the working directory. For file operations, offsets, lengths and
 /// buffer addresses must be multiples of [`tidelog_types::limits::PAGE_BYTES`], and buffers must not be empty.

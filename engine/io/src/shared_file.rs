@@ -50,7 +50,7 @@ pub(crate) fn write(
     sync: Option<SyncMode>,
 ) -> Result<(), IoError> {
     let total_bytes = check_write("write", offset, data)?;
-    let iovecs: SmallVec<libc::iovec, 4> = data.iter().map(sys::iovec_of).collect();
+    let iovecs: SmallVec<[libc::iovec; 4]> = data.iter().map(sys::iovec_of).collect();
     let is_dsync = sync == Some(SyncMode::Dsync);
     let flags = if is_dsync { libc::RWF_DSYNC } else { 0 };
     let write_result = retry_on_eintr(|| {

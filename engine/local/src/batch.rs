@@ -54,9 +54,9 @@ pub(crate) enum GroupChange {
 #[derive(Clone, Debug, Default)]
 pub struct Batch {
     /// Each change, preceded by the id of its group.
-    pub(crate) changes: SmallVec<(u64, GroupChange), 1>,
+    pub(crate) changes: SmallVec<[(u64, GroupChange); 1]>,
     /// The entries of all appends, in order.
-    pub(crate) entries: SmallVec<Bytes, 1>,
+    pub(crate) entries: SmallVec<[Bytes; 1]>,
     /// The size of changes and entries, with their overhead.
     pub(crate) bytes: usize,
 }

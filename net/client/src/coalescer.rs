@@ -9,7 +9,7 @@
 
 use crate::request::{ClientRequest, is_long_poll, partition_of};
 use crate::{ClientOptions, Lanes};
-use smallvec::SmallVec;
+use smallvec::{SmallVec, smallvec};
 use tidelog_api::backend::{Responder, SendOptions};
 use tidelog_protocol::{COALESCED_BYTES_MAX, COALESCED_RECORD_BYTES_MAX, Request, Write};
 use tidelog_types::{BatchHead, FixedMap, PartitionId, frame_record, framed_bytes};
@@ -41,7 +41,7 @@ impl Recipient for u64 {
 }
 
 /// The recipients of a request, in the order of its appends.
-pub type Recipients<R> = SmallVec<R, 2>;
+pub type Recipients<R> = SmallVec<[R; 2]>;
 
 /// The queued requests, each with the recipients of its results.
 #[derive(Debug)]
@@ -160,7 +160,7 @@ impl<R: Recipient> Coalescer<R> {
             stream,
             payload: Vec::new(),
             append_count: 1,
-            recipients: SmallVec::from([recipient]),
+            recipients: smallvec![recipient],
         });
     }
 }

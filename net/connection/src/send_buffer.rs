@@ -106,7 +106,7 @@ impl SendBuffer {
             return BufferList::new();
         }
         let copied = self.copied.split().freeze();
-        if self.chunks.is_empty() { BufferList::from([copied]) } else { self.interleave(copied) }
+        if self.chunks.is_empty() { BufferList::from_buf([copied]) } else { self.interleave(copied) }
     }
 
     fn interleave(&mut self, copied: Bytes) -> BufferList {

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use tidelog_types::{Incarnation, Lsn, PartitionId, Ticket, WallMs};
 
 /// Consecutive buffers of a batch, each with its offset in the batch.
-pub(crate) type OffsetBuffers = smallvec::SmallVec<(usize, Bytes), 1>;
+pub(crate) type OffsetBuffers = smallvec::SmallVec<[(usize, Bytes); 1]>;
 
 /// The identity of a batch, as the next batch refers to it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]

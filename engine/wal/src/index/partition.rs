@@ -525,7 +525,7 @@ impl PartitionLog {
         ref_counts: &mut impl SegmentRefCounts,
     ) {
         let is_replaced = |s: &LookupSpan| base <= s.lsn && s.lsn < end && !s.is_corrupt();
-        let mut refs = SmallVec::<SegmentRef, 2>::new();
+        let mut refs = SmallVec::<[SegmentRef; 2]>::new();
         let mut next_index = None;
         for span in self.spans.iter().filter(|s| is_replaced(s)) {
             // A ref that began below the low-water mark would outlive the entries above the mark, and pin its segment

@@ -6,7 +6,7 @@ use smallvec::SmallVec;
 use std::sync::Arc;
 
 /// A short list is stored inline, in the same allocation as its reference count.
-pub(crate) type RefList = SmallVec<SegmentRef, 3>;
+pub(crate) type RefList = SmallVec<[SegmentRef; 3]>;
 
 /// A copy-on-write list of refs, ascending by index. An empty list has no allocation.
 #[derive(Clone, Debug, Default)]
@@ -18,7 +18,7 @@ impl Refs {
         let refs = self.0.get_or_insert_default();
         // A clone would round the capacity up to a power of two.
         if Arc::strong_count(refs) > 1 {
-            *refs = Arc::new(RefList::from(refs.as_slice()));
+            *refs = Arc::new(RefList::from_slice(refs));
         }
         Arc::make_mut(refs)
     }

@@ -1438,12 +1438,12 @@ fn deliver_messages(
         for append in wire::decode_appends(meta, payload) {
             let (addressed, records) = append?;
             channel.check_sender(addressed.0, addressed.1)?;
-            events.extend(once_with(|| event(addressed, BufferList::from([records]))));
+            events.extend(once_with(|| event(addressed, BufferList::from_buf([records]))));
         }
     } else {
         let addressed = wire::decode_fetched(meta)?;
         channel.check_sender(addressed.0, addressed.1)?;
-        events.push(event(addressed, BufferList::from([payload])));
+        events.push(event(addressed, BufferList::from_buf([payload])));
     }
     Ok(())
 }

@@ -145,7 +145,7 @@ pub(super) fn truncate_entries(buffers: &mut BufferList, last: Index, to: Option
             break;
         }
     }
-    buffers.retain_mut(|buffer| {
+    buffers.retain(|buffer| {
         buffer.truncate(retained_bytes);
         retained_bytes -= buffer.len();
         !buffer.is_empty()
