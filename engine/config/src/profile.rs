@@ -94,11 +94,9 @@ pub static PROFILES: &[Profile] = &[
     Profile {
         name: "latency",
         kind: ProfileKind::Goal,
-        summary: "The lowest append latency, and fast failover. Shards and callers busy-poll instead of sleeping, \
-                  which needs idle CPUs. Busy shards start their own writes, so a hung disk can freeze one. The \
-                  timeouts need a quiet network; the Raft paper recommends 150 to 300 ms.",
+        summary: "The lowest append latency, and fast failover. Busy shards start their own writes, so a hung disk can \
+                  freeze one. The timeouts need a quiet network; the Raft paper recommends 150 to 300 ms.",
         settings: &[
-            ("io.spin", "500us"),
             ("io.inline_writes", "true"),
             ("replication.heartbeat", "20ms"),
             ("replication.election_timeout", "200ms"),
