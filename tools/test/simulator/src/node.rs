@@ -27,6 +27,8 @@ pub(crate) struct Node {
     pub(crate) process: Option<Process>,
     /// The number of processes started so far.
     pub(crate) boots: u64,
+    /// The number of shards that have started in all those processes. A shard has started once it listens.
+    shard_starts: Rc<Cell<u64>>,
     /// The number of shards.
     pub(crate) shards: u32,
     /// The run id (see `run_id_of`) of each shard's WAL at the last call of `take_released`.
@@ -54,6 +56,7 @@ impl Node {
             id,
             process: None,
             boots: 0,
+            shard_starts: Rc::default(),
             shards: profile.shards_of(id),
             last_run_ids: BTreeMap::new(),
             sent: SentMessages::default(),
@@ -79,9 +82,15 @@ impl Node {
             inner,
             self.sent.clone(),
             self.heartbeats.clone(),
+            self.shard_starts.clone(),
             self.late_responses.clone(),
             self.dropped_partition.clone(),
         )
+    }
+
+    /// Returns how many shards have started on this machine so far.
+    pub(crate) fn shard_starts(&self) -> u64 {
+        self.shard_starts.get()
     }
 
     /// Makes the node drop all messages of one partition from now on. `None` ends this.

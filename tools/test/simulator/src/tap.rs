@@ -242,16 +242,18 @@ pub(crate) struct TapTransport {
     inner: Box<dyn Transport>,
     sent: SentMessages,
     heartbeats: SentHeartbeats,
+    shard_starts: Rc<Cell<u64>>,
     late_responses: LateResponses,
 }
 
 impl TapTransport {
-    /// `redelivered` counts the responses that were delivered late. `dropped_partition` selects a partition whose
-    /// incoming messages are dropped.
+    /// `shard_starts` counts the transports that were started, and `redelivered` the responses that were delivered
+    /// late. `dropped_partition` selects a partition whose incoming messages are dropped.
     pub(crate) fn new(
         inner: Box<dyn Transport>,
         sent: SentMessages,
         heartbeats: SentHeartbeats,
+        shard_starts: Rc<Cell<u64>>,
         redelivered: Rc<Cell<u64>>,
         dropped_partition: Rc<Cell<Option<PartitionId>>>,
     ) -> TapTransport {
@@ -259,6 +261,7 @@ impl TapTransport {
             inner,
             sent,
             heartbeats,
+            shard_starts,
             late_responses: LateResponses { redelivered, dropped_partition, ..LateResponses::default() },
         }
     }
@@ -266,6 +269,7 @@ impl TapTransport {
 
 impl Transport for TapTransport {
     fn start(&mut self, io: &mut dyn Io, hello: Hello) -> Result<Option<SocketAddr>, tidelog::EngineError> {
+        self.shard_starts.update(|count| count + 1);
         self.inner.start(io, hello)
     }
     fn traffic(&self) -> tidelog::status::Traffic {

@@ -24,7 +24,7 @@ use crate::cluster::Cluster;
 use crate::corruption::FaultAtlas;
 use crate::kafka::{KAFKA_HOST, KafkaClients};
 use crate::measuring_writer::{MEASURING_WRITER_ID, MeasuringWriter};
-use crate::node::ProcessExit;
+use crate::node::{Node, ProcessExit};
 use crate::profile::Profile;
 use crate::schedule::InjectedFault;
 use crate::scheduled_event::ScheduledEvent;
@@ -218,7 +218,14 @@ impl Testbed {
 
     fn tick_node(&mut self, id: u64, inspect_node: impl FnOnce(&mut Testbed, u64)) -> CheckResult {
         self.ticked_nodes.insert(id);
+        let earlier_starts = self.cluster.nodes.get(&id).map(Node::shard_starts);
         let exit = self.cluster.tick(id);
+        // Only shard 0 starts with its process. The others start in a tick, which a slow disk can delay.
+        if let Some(node) = self.cluster.nodes.get(&id)
+            && Some(node.shard_starts()) != earlier_starts
+        {
+            self.checkers.timestamps.on_shard_start(&self.world, node);
+        }
         self.check_node(id)?;
         if let Some(process) = self.cluster.nodes.get(&id).and_then(|node| node.process.as_ref()) {
             self.slowdowns.charge_tick(&self.world, self.now(), id, process);
@@ -311,7 +318,7 @@ impl Testbed {
 
     /// Starts a node's process, and leaves its checks and its exit to the caller. See [`Cluster::boot`].
     pub(crate) fn start_process(&mut self, id: u64, crash: Option<(u64, CrashPoint)>) -> Option<ProcessExit> {
-        self.checkers.timestamps.on_node_start(&self.world, self.cluster.nodes.get(&id)?);
+        self.checkers.timestamps.on_shard_start(&self.world, self.cluster.nodes.get(&id)?);
         self.cluster.boot(id, crash)
     }
 

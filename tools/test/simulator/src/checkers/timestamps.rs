@@ -1,8 +1,8 @@
 //! Checks that committed timestamps never decrease and never jump ahead (invariant 37).
 //!
 //! The checker maintains a ceiling that no node's replicated time may exceed. The ceiling rises with true (simulator)
-//! time. It steps up to a node's wall clock in only three cases: the node starts with a wall clock within
-//! `TIME_STEP_MAX` of the ceiling, the node starts without any record of an earlier time, or an operator accepts that
+//! time. It steps up to a node's wall clock in only three cases: one of its shards starts with a wall clock within
+//! `TIME_STEP_MAX` of the ceiling, a shard starts without any record of an earlier time, or an operator accepts that
 //! node's clock.
 
 use super::commit::Commits;
@@ -31,8 +31,8 @@ impl TimestampChecker {
         world.now() / 1_000_000 * 8 / 5
     }
 
-    /// Raises the ceiling if a starting node will accept its wall clock.
-    pub(crate) fn on_node_start(&mut self, world: &World, node: &Node) {
+    /// Raises the ceiling if a starting shard accepts the wall clock of its node.
+    pub(crate) fn on_shard_start(&mut self, world: &World, node: &Node) {
         let time_file_name = |shard| if shard == 0 { "time".to_owned() } else { format!("time-{shard:04}") };
         let has_time_file =
             |shard| world.read_raw(node.id, format!("/data/node/{}", time_file_name(shard))).is_some();

@@ -21,21 +21,25 @@ impl Scenario {
         self.nodes().into_iter().for_each(|node| self.world.jump_wall_clock(node, ms));
     }
 
-    /// Appends to each partition. Returns how far replicated time is ahead of the wall clock of node 1, in whole seconds.
+    /// Appends to a partition. Returns how far its replicated time is ahead of the wall clock of node 1, in whole seconds.
+    #[track_caller]
+    fn seconds_ahead_in(&self, partition: PartitionId) -> i64 {
+        let client = self.client();
+        let offset = self.wait(client.append(partition)).unwrap().offsets.start;
+        let read = self
+            .wait(client.read(partition, offset, ConsistencyLevel::Linearizable, Target::Leader))
+            .unwrap();
+        let timestamp = read.records[0].timestamp.0;
+        let wall = self.world.clock(1).wall.0;
+        // Round the difference in milliseconds to the nearest second.
+        (timestamp.cast_signed() - wall.cast_signed() + 500).div_euclid(1000)
+    }
+
+    /// Like [`Self::seconds_ahead_in`], for all partitions, which must agree.
     #[track_caller]
     fn seconds_ahead(&self) -> i64 {
-        let client = self.client();
-        let skew = |partition| {
-            let offset = self.wait(client.append(partition)).unwrap().offsets.start;
-            let read = self
-                .wait(client.read(partition, offset, ConsistencyLevel::Linearizable, Target::Leader))
-                .unwrap();
-            let timestamp = read.records[0].timestamp.0;
-            let wall = self.world.clock(1).wall.0;
-            // Round the difference in milliseconds to the nearest second.
-            (timestamp.cast_signed() - wall.cast_signed() + 500).div_euclid(1000)
-        };
-        let skews = Vec::from_iter(self.partitions().into_iter().filter(|id| *id != CORE).map(skew));
+        let partitions = self.partitions().into_iter().filter(|id| *id != CORE);
+        let skews = Vec::from_iter(partitions.map(|id| self.seconds_ahead_in(id)));
         assert!(skews.iter().all(|skew| skew.abs_diff(skews[0]) <= 1), "the partitions differ: {skews:?}");
         skews[0]
     }
@@ -116,6 +120,26 @@ fn small_clock_step_is_slewed_live_and_adopted_at_startup() {
         s.run_for(secs(40));
         let slewed = ahead - s.seconds_ahead();
         assert!(ahead > 590 && (1..=3).contains(&slewed), "{ahead} s ahead, and {slewed} s less after 40 s");
+    });
+}
+
+/// Regression test for seed 38345: the checker allowed a step only at the start of a process, but each shard reads the
+/// wall clock when it starts itself.
+#[test]
+fn shard_that_starts_after_small_clock_step_adopts_it() {
+    let configure = |profile: &mut Profile| {
+        single_node(profile);
+        two_shards(profile);
+    };
+    scenario_with(configure, |s| {
+        s.run_for(secs(1));
+        s.kill_all();
+        s.start_all();
+        s.step_clocks(10 * MINUTE_MS);
+        let partitions = s.partitions().into_iter().filter(|id| *id != CORE);
+        let mut minutes = Vec::from_iter(partitions.map(|id| (s.seconds_ahead_in(id) + 30).div_euclid(60)));
+        minutes.sort_unstable();
+        assert_eq!(minutes, [-10, 0]);
     });
 }
 
