@@ -39,6 +39,12 @@ MANY_LOGS = 1000
 JVM_TRAINING, JVM_TRAINING_BATCHES = closed_loop(64, 128, 1), 16
 # Under a steady load, BookKeeper's client replaces its ledgers this often, and the bookies collect their garbage.
 RECLAIM_SECONDS = 2
+# The files of emulated disks are in memory, because the writes of all nodes would otherwise still share the real disk.
+EMULATED_DISKS_DIR = Path('/dev/shm')
+# A WAL that has begun to reuse its segments still adds a few files, until it has as many as it needs at its peak.
+WAL_GROWTH_SECONDS = 3
+# A load with a fixed rate needs this many times longer than --settle to fill enough segments.
+SETTLE_FACTOR_AT_FIXED_RATE = 4
 
 
 class TimeLimitExceeded(Failure):
@@ -164,7 +170,8 @@ class System:
             return self.measure(cell)
 
     def open(self, cell, warmup=0, seconds=0):
-        self.run = SystemRun(argparse.Namespace(**vars(self.options), flags=None), cell, warmup, seconds)
+        folder = EMULATED_DISKS_DIR if cell.emulated_disks else self.options.dir
+        self.run = SystemRun(argparse.Namespace(**vars(self.options) | dict(dir=folder, flags=None)), cell, warmup, seconds)
         self.run.callback(remove_files, self.run.dir)
 
     def allow_emulated_disks(self):
@@ -219,7 +226,9 @@ class Tidelog(System):
             flags += ['--batch', variant['records']]
         elif cell.partitions == 1 and not cell.rate:
             flags.append('--writer' if cell.pipelined else '--threads')
-        settle = self.options.settle if cell in self.chosen else 0
+        # Trials settle too, because the best size of a batch is different while the WAL still fills new files with zeros.
+        settle = self.options.settle * (SETTLE_FACTOR_AT_FIXED_RATE if cell.rate else 1)
+        warmup += WAL_GROWTH_SECONDS if settle and cell in self.chosen else 0
         with contextlib.closing(self), time_limit(self.options.limit + settle + seconds, 'a run of the load'):
             self.open(cell, warmup, seconds)
             if cell.emulated_disks:
@@ -480,6 +489,8 @@ class JvmSystem(DrivenSystem):
             info(f'{self.title}: warmed up for {time.monotonic() - started_at:.0f} s; the JIT compilers took {shares[-1]:.0%} of a core at the end')
 
     def turn(self, cell):
+        if self.run and self.run.cell.emulated_disks != cell.emulated_disks:
+            self.close()
         with self.resumed():
             if not self.run:
                 self.ensure_started(cell)

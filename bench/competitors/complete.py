@@ -177,13 +177,27 @@ def compare(options):
         raise Failure('a system did not finish, or acknowledged records without flushing them; see the notes above')
 
 
-def report(options):
+def load_results(path):
     try:
-        results = json.loads(options.results.read_text())
+        results = json.loads(path.read_text())
     except ValueError:
         results = None
     if not isinstance(results, dict) or results.get('format') != FORMAT:
-        raise Failure(f'{options.results} is not a result file of complete.py')
+        raise Failure(f'{path} is not a result file of complete.py')
+    return results
+
+
+def merge_results(runs):
+    """Combines the runs of one host. A workload that several runs have measured is taken from the last of them."""
+    if any(each['host'] != runs[0]['host'] for each in runs):
+        raise Failure('the result files are from different hosts, so report them separately')
+    workloads = {workload['name']: workload for each in runs for workload in each['workloads']}
+    systems = {name: system for each in runs for name, system in each['systems'].items()}
+    return dict(runs[-1], systems=systems, workloads=[workloads[name] for name in WORKLOADS if name in workloads])
+
+
+def report(options):
+    results = merge_results(list(map(load_results, options.results)))
     if options.markdown:
         save(options.markdown, complete_report.tables(results))
     if options.svg:
@@ -206,7 +220,7 @@ def arguments():
 
     parser, path = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter), lambda text: Path(text).resolve()
     parser.add_argument('command', nargs='?', choices=COMMANDS, default='run', help='default: run')
-    parser.add_argument('results', nargs='?', type=path, help='for report: the result file of a run')
+    parser.add_argument('results', nargs='*', type=path, help='for report: the result files of one or more runs on the same host')
     add('--dir', path, None, 'a directory on the disk to measure')
     add('--save', path, 'complete.json', 'the result file, which is updated after every turn')
     add('--systems', subset(SYSTEMS, str), ','.join(SYSTEMS), 'the systems to measure')
@@ -214,7 +228,7 @@ def arguments():
     add('--rounds', int, 5, 'turns of each system in each workload')
     add('--seconds', float, 2.5, 'measured time of a turn; it is doubled for 1,000 logs, quadrupled for a fixed rate, and 48 times as long for the steady load')
     add('--warmup', float, 1, 'seconds of load before the measured time of each turn')
-    add('--settle', float, 12, 'the most seconds that Tidelog runs before a turn, until its WAL reuses segments')
+    add('--settle', float, 12, 'the most seconds that Tidelog runs before a turn, until its WAL reuses segments; quadrupled for a fixed rate')
     add('--jvm-warmup', float, 120, 'the most seconds of warm-up for a new JVM cluster; each workload adds up to a fifth of that')
     add('--compiling', float, 0.15, 'the share of a core below which the JIT compilers count as quiet')
     add('--trials', int, 2, 'short trials of each way to batch, to choose the fastest')

@@ -49,6 +49,6 @@ WORKLOADS = {
     **{number: closed_loop(*size) for number, size in SIZES.items()},
     'state-machine': closed_loop(*SIZES['3'], state_machine=True),
     'latency': open_loop(2000),
-    'volumes': open_loop(5000, emulated_disks=True, profile='network-volume'),
     'steady': closed_loop(*SIZES['2'], packed=True, steady=True, length=48),
+    'volumes': open_loop(5000, emulated_disks=True, profile='network-volume'),
 }
