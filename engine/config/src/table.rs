@@ -373,6 +373,9 @@ configuration! {
         /// Maximum number of requests from the embedding application that are queued for a shard. Further requests are
         /// rejected as busy.
         inbox: usize = 16_384;
+
+        /// Memory of each shard for the newest results of its state machines, which retried appends get again.
+        result_cache_bytes: usize = 16 << 20;
     }
 
     /// Snapshots of state machines.

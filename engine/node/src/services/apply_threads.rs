@@ -205,16 +205,16 @@ impl Pool {
 
 impl ApplyThreads {
     /// Without a `waker` there are no threads, and the shard executes each call after a random delay of up to
-    /// `delay_max`.
-    pub(crate) fn new(waker: Option<Waker>, delay_max: Duration) -> ApplyThreads {
-        let (has_pending_events, is_shutting_down, results) = Default::default();
+    /// `delay_max`. The threads share a [`ResultCache`] of `result_cache_bytes`.
+    pub(crate) fn new(waker: Option<Waker>, delay_max: Duration, result_cache_bytes: usize) -> ApplyThreads {
+        let (has_pending_events, is_shutting_down) = Default::default();
         let pool = Pool {
             state: Mutex::default(),
             has_work: Condvar::new(),
             waker,
             has_pending_events,
             is_shutting_down,
-            results,
+            results: Mutex::new(ResultCache::new(result_cache_bytes)),
         };
         let (due_times, running) = Default::default();
         ApplyThreads {
@@ -485,7 +485,7 @@ mod tests {
     #[ignore = "it waits for real timeouts: `.ci/long` runs it"]
     #[allow(clippy::disallowed_methods, reason = "the test shows that a real thread outlasts a timeout")]
     fn idle_threads_exit_except_for_the_last() {
-        let threads = ApplyThreads::new(Some(Waker::none()), Duration::ZERO);
+        let threads = ApplyThreads::new(Some(Waker::none()), Duration::ZERO, 0);
         let barrier = Arc::new(Barrier::new(4));
         for partition in 0..3 {
             let barrier = Arc::clone(&barrier);

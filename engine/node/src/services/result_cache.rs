@@ -8,31 +8,34 @@ use std::collections::{BTreeMap, VecDeque};
 use tidelog_protocol::{NoResult, RecordResults};
 use tidelog_types::{Generation, Index, PartitionId, Position};
 
-const BYTES_MAX: usize = 16 << 20;
 /// The memory overhead of the results of an entry, in addition to their bytes.
 const ENTRY_OVERHEAD_BYTES: usize = 160;
 
 type Key = (PartitionId, Index, Generation);
 
-#[derive(Default)]
 pub(crate) struct ResultCache {
     results: BTreeMap<Key, RecordResults>,
     /// The keys and their memory costs in bytes, oldest first.
     eviction_order: VecDeque<(Key, usize)>,
     bytes: usize,
+    bytes_max: usize,
 }
 
 impl ResultCache {
+    pub(crate) const fn new(bytes_max: usize) -> ResultCache {
+        ResultCache { results: BTreeMap::new(), eviction_order: VecDeque::new(), bytes: 0, bytes_max }
+    }
+
     /// Caches the results of an entry's records, unless they would evict everything else and still not fit.
     pub(crate) fn insert(&mut self, partition: PartitionId, entry: Position, results: RecordResults) {
         let key = (partition, entry.index, entry.generation);
         let cost_bytes = ENTRY_OVERHEAD_BYTES + results.encoded().map_or(0, <[u8]>::len);
-        if cost_bytes <= BYTES_MAX && self.results.insert(key, results).is_none() {
+        if cost_bytes <= self.bytes_max && self.results.insert(key, results).is_none() {
             self.eviction_order.push_back((key, cost_bytes));
             self.bytes += cost_bytes;
         }
         while let Some((oldest_key, cost_bytes)) =
-            self.eviction_order.pop_front_if(|_| self.bytes > BYTES_MAX)
+            self.eviction_order.pop_front_if(|_| self.bytes > self.bytes_max)
         {
             self.results.remove(&oldest_key);
             self.bytes -= cost_bytes;
@@ -51,7 +54,7 @@ mod tests {
 
     #[test]
     fn cache_retains_newest_16_mib_of_results() {
-        let mut cache = ResultCache::default();
+        let mut cache = ResultCache::new(16 << 20);
         let position = |index| Position::new(Index(index), Generation(1));
         // With its two-byte length, each result costs 16 KiB, so 1024 results fit, and the 1025th evicts the result at
         // index 0.

@@ -61,7 +61,8 @@ impl ShardBase {
         machine_factory: MachineFactory,
     ) -> ShardBase {
         let clock = io.clock();
-        let threads = ApplyThreads::new(inbox.has_threads.then(|| io.waker()), options.call_delay_max());
+        let waker = inbox.has_threads.then(|| io.waker());
+        let threads = ApplyThreads::new(waker, options.call_delay_max(), options.limits.result_cache_bytes);
         let siblings = inbox.shared_view.clone().map(|shared_view| Siblings::new(shared_view, io.waker()));
         ShardBase {
             network: Network::new(&options, transport),

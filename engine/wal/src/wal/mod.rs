@@ -180,6 +180,7 @@ impl Wal {
     /// wait for the write in flight. Returns the partitions that have writes which are not durable, possibly with
     /// duplicates.
     pub fn mark_overdue(&mut self) -> Vec<PartitionId> {
+        tidelog_types::Branch::WriteOverdue.mark();
         self.shared.writes.set_overdue(true);
         self.shared.writes.partitions().chain(self.shared.growing.partitions()).collect()
     }

@@ -174,6 +174,8 @@ impl BatchWrites {
         let bytes = write.end.0 - write.lsn.0;
         self.last_duration_nanos = now.0.saturating_sub(write.submitted_at.0);
         self.typical.record(bytes, self.last_duration_nanos);
+        let has_overtaken = self.in_flight.front().is_some_and(|oldest| !oldest.has_succeeded);
+        tidelog_types::Branch::WriteOvertaken.mark_if(has_overtaken);
         true
     }
 

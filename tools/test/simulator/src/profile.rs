@@ -133,6 +133,8 @@ pub(crate) struct Profile {
     /// Whether the length of segments follows the load after every second start of a node. Few seeds write enough for
     /// it to grow, so the other starts bring back the full length, from which it shrinks again.
     pub(crate) resizes_segments: bool,
+    /// The memory of each shard for the results of retried appends, if it is less than the default.
+    result_cache_bytes: Option<usize>,
     cache_bytes: usize,
     checkpoint_every: u64,
     /// The number of empty segments that a WAL prepares in advance.
@@ -247,6 +249,7 @@ impl Profile {
             tuning: Tuning::DEFAULT,
             batch_size: BatchSize::Medium,
             resizes_segments: false,
+            result_cache_bytes: None,
             // A small cache forces disk reads. Otherwise injected corruption would go unnoticed.
             cache_bytes: 64 << 10,
             spare_segments: usize::try_from(random.between((1, 2))).unwrap_or(1),
@@ -662,6 +665,7 @@ impl Profile {
         limits.peer_bytes = self.peer_bytes();
         limits.session_expiry = self.session_expiry;
         limits.inbox = 16;
+        limits.result_cache_bytes = self.result_cache_bytes.unwrap_or(limits.result_cache_bytes);
         scrub.rate = self.scrub_rate;
         scrub.every = self.scrub_every;
         admin.slow_write = Duration::from_millis(100);

@@ -77,6 +77,7 @@ pub(crate) const NAMES: &[&str] = &[
     "slow-flushes",
     "slow-state-machines",
     "small-disks",
+    "small-result-cache",
     "stall-and-depose",
     "state-loss",
     "state-machines",
@@ -136,6 +137,7 @@ pub(crate) const PREREQUISITES: &[(&str, &str)] = &[
     ("lost-records", "lost-majority"),
     ("retention-for-snapshots", "state-machines"),
     ("small-disks", "retention-by-size"),
+    ("small-result-cache", "state-machines"),
     ("state-loss", "state-machines"),
     ("trial-idle-retention", "retention-by-age"),
 ];

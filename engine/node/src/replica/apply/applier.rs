@@ -287,7 +287,8 @@ impl Applier {
     /// for the reason `fallback`.
     fn acknowledge_from_cache(&mut self, last: Index, fallback: NoResult, host: &mut impl ApplierHost) {
         self.waiting.take_up_to(last, |position, waiter| {
-            let cached = self.machine.as_ref().map(|hosted| hosted.machine.cached_results(position));
+            let cached =
+                self.machine.as_ref().map(|hosted| hosted.machine.cached_results(position, waiter.kind));
             host.acknowledge(position, waiter, cached.unwrap_or(RecordResults::missing(fallback)));
         });
     }
@@ -311,11 +312,8 @@ impl Applier {
                 AwaitedEntry::Append(offsets) => results.encode(offsets),
                 AwaitedEntry::Session(_) | AwaitedEntry::Members => None,
             };
-            host.acknowledge(
-                position,
-                waiter,
-                new_results.unwrap_or_else(|| hosted.machine.cached_results(position)),
-            );
+            let results = new_results.unwrap_or_else(|| hosted.machine.cached_results(position, waiter.kind));
+            host.acknowledge(position, waiter, results);
         });
     }
 
@@ -575,7 +573,7 @@ mod tests {
     /// Returns an applier with appends that wait for the entries 1 to 4, of which three are committed. It has applied
     /// as many as `deadline` allows.
     fn applier_after_apply(machine: FailsAt, deadline: u64) -> (Applier, FakeHost) {
-        let lane = ApplyThreads::new(None, Default::default()).lane(ID);
+        let lane = ApplyThreads::new(None, Default::default(), 0).lane(ID);
         let machine = Machine::new(Box::new(machine), lane, (0, ID), Default::default());
         let mut applier = Applier::new(Some(machine), Index::ZERO);
         let mut host = FakeHost::default();

@@ -20,6 +20,7 @@ use super::imported_state;
 use super::lag::{ApplyLag, ApplyProgress};
 use super::machine_slot::{GuardedMachine, MachineSlot};
 use super::snapshot_files::{self, InstallOutcome, InstallRequest};
+use super::waiters::AwaitedEntry;
 use crate::model::error::{Error, RecoveryReason};
 use crate::model::snapshot_format::SnapshotHeader;
 use crate::model::state_machine::{
@@ -222,12 +223,17 @@ impl Machine {
     }
 
     /// Looks up the cached results of an entry that is not part of the last batch.
-    pub(super) fn cached_results(&self, entry: Position) -> RecordResults {
+    pub(super) fn cached_results(&self, entry: Position, awaited: AwaitedEntry) -> RecordResults {
         if entry.index > self.applied {
-            RecordResults::missing(NoResult::NotApplied)
-        } else {
-            self.slot.lane().results().get(self.partition, entry)
+            return RecordResults::missing(NoResult::NotApplied);
         }
+        let results = self.slot.lane().results().get(self.partition, entry);
+        if let AwaitedEntry::Append(offsets) = awaited {
+            let is_cached = results.encoded().is_ok();
+            tidelog_types::Branch::PackedResultsCached.mark_if(is_cached && offsets.len() > 1);
+            tidelog_types::Branch::ResultsEvicted.mark_if(!is_cached);
+        }
+        results
     }
 
     /// Whether the state machine keeps returning `RetryAfter`, or is still opening although its replica leads.

@@ -415,7 +415,7 @@ mod tests {
         let (world, mut io, options) = crate::shard::testing::sim_node();
         world.make_directory(1, options.data_dir.wal(options.shard));
         let state_machines =
-            StateMachines::new(Box::new(|_| None), ApplyThreads::new(None, Default::default()));
+            StateMachines::new(Box::new(|_| None), ApplyThreads::new(None, Default::default(), 0));
         let mut manager = ReplicaManager::new(&options, state_machines, Arc::default());
         let mut identity = crate::model::identity::tests::sample();
         identity.wal_epoch = 0;

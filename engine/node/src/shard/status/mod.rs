@@ -574,7 +574,7 @@ mod tests {
             corrupt_files: 0,
             control: &ControlPlane::new(&options),
             network: &Network::new(&options, Box::new(crate::model::transport::NoTransport)),
-            apply_threads: &ApplyThreads::new(None, Default::default()),
+            apply_threads: &ApplyThreads::new(None, Default::default(), 0),
             siblings: None,
             inbox_requests: 3,
             started_at: started,

@@ -18,6 +18,10 @@ impl Profile {
         self.choose_clocks(switches);
         if self.state_machines {
             self.choose_state_machines(switches);
+            // Such a cache has room for the results of at most fifty entries.
+            self.result_cache_bytes = switches
+                .is_on("small-result-cache", 30)
+                .then(|| switches.random("small-result-cache").below(8 << 10) as usize);
         }
         if self.has_spare_state_copy() && switches.is_on("failing-core", 12) {
             self.failing_cores.extend(switches.random("failing-core").pick(&self.nodes));
