@@ -137,9 +137,10 @@ pub trait StateMachine: Any + Send {
 
     /// Applies the next entries. Their changes must be visible when the call returns, but need not be durable.
     ///
-    /// A batch has 1 to 1,024 entries and at most 1 MiB, unless its only entry is larger. Replicas get different
-    /// batches, so the state must not depend on where a batch ends. An on-disk state machine stores [`Entry::applied`]
-    /// of the last entry atomically with the changes.
+    /// A batch has 1 to 1,024 entries and at most 1 MiB, unless its only entry is larger. A follower lets entries
+    /// collect for up to 5 ms while no read waits for them. Replicas thus get different batches, so the state must not
+    /// depend on where a batch ends. An on-disk state machine stores [`Entry::applied`] of the last entry atomically
+    /// with the changes.
     ///
     /// # Errors
     /// Only for a failure that is local to this node, in which case no entry of the batch counts as applied. For an

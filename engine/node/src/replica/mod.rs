@@ -69,7 +69,7 @@ use crate::mailbox::watermarks::{Leadership, SharedWatermarks, Watermarks};
 use crate::model::retention::{RetentionBlocker, RetentionOptions};
 use crate::request::{Bounds, CorruptionStatus, RequestError, TransferReason, UnavailableReason};
 use crate::services::{ReadPurpose, RemoteCommit};
-use apply::{Applier, MachineDriver, MachineView};
+use apply::{Applier, MachineDriver, MachineView, ReadState};
 use members::{FitnessReports, StateCopies, Transfers, client_reason, has_skipped_entries};
 use publisher::Publisher;
 use read::{ReadHandler, ReadQueue, RoundEffects, committed_bounds};
@@ -348,6 +348,7 @@ impl PartitionReplica {
         consider(self.transfers.deadline());
         consider(self.fitness.deadline());
         consider(self.reads.deadline());
+        consider(self.applier.deadline());
         consider(self.read_retry_at.map(|at| Monotonic(at.get())));
         earliest
     }
@@ -637,10 +638,19 @@ impl PartitionReplica {
     /// waited for them.
     #[inline]
     pub(crate) fn apply(&mut self, cx: &mut Context<'_>) {
-        let may_read = self.read_retry_at.is_none();
-        self.machine_driver().apply_committed(&mut cx.apply_ports(), may_read);
-        if self.reads.parked_count() > 0 {
+        let has_parked_reads = self.reads.parked_count() > 0;
+        let reads = ReadState { may_read_disk: self.read_retry_at.is_none(), has_parked_reads };
+        self.machine_driver().apply_committed(&mut cx.apply_ports(), reads);
+        if has_parked_reads {
             while self.with_reader(cx, |reader| reader.wake()) {}
+        }
+    }
+
+    /// Applies the entries that are collecting for a larger batch, if a read has begun to wait meanwhile.
+    #[inline]
+    pub(crate) fn apply_for_parked_reads(&mut self, cx: &mut Context<'_>) {
+        if self.applier.deadline().is_some() && self.reads.parked_count() > 0 {
+            self.apply(cx);
         }
     }
 

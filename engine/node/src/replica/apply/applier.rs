@@ -14,6 +14,7 @@ use super::core_machine::CoreMachine;
 use super::halt::CoreHalt;
 use super::machine::Machine;
 use super::machine_slot::GuardedMachine;
+use super::pacer::BatchPacer;
 use super::waiters::{AwaitedEntry, Waiter, WaitingList};
 use crate::mailbox::inbox::RETRY_AFTER;
 use crate::mailbox::lifecycle::panic_message;
@@ -60,6 +61,7 @@ struct HostedMachine {
     is_reading: bool,
     /// The time at which the last batch was submitted to the apply threads.
     batch_started_at: Monotonic,
+    pacer: BatchPacer,
 }
 
 /// Provides an applier's clock, and receives its responses.
@@ -86,6 +88,7 @@ impl Applier {
                 running_queries: None,
                 is_reading: false,
                 batch_started_at: Monotonic(0),
+                pacer: BatchPacer::default(),
             })
         });
         let mut applier = Applier { machine, log_floor, waiting: WaitingList::new() };
@@ -350,6 +353,18 @@ impl Applier {
     /// See [`Machine::next_range`].
     pub(super) fn next_range(&self, limit: Index) -> Option<(Index, Index, usize)> {
         self.machine.as_ref().filter(|hosted| !hosted.is_reading)?.machine.next_range(self.log_floor, limit)
+    }
+
+    /// The pacer of the batches. A state machine on the shard's thread has none, because its calls switch no threads.
+    pub(super) fn pacer(&mut self) -> Option<&mut BatchPacer> {
+        let hosted = self.machine.as_deref_mut().filter(|hosted| hosted.machine.on_shard().is_none());
+        hosted.map(|hosted| &mut hosted.pacer)
+    }
+
+    /// The time at which entries that wait for a larger batch must be applied.
+    #[inline]
+    pub(crate) fn deadline(&self) -> Option<Monotonic> {
+        self.machine.as_ref()?.pacer.deadline()
     }
 
     /// Records whether a disk read for the next range of entries is in flight.

@@ -18,6 +18,15 @@ use tidelog_consensus::Replica;
 use tidelog_types::{Index, Monotonic, Position};
 use tidelog_wal::RecordRange;
 
+/// The state of a replica's reads, as far as it affects when entries are applied.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ReadState {
+    /// Whether a disk read may begin. Otherwise the state machine gets only cached entries.
+    pub(crate) may_read_disk: bool,
+    /// Whether clients wait for this replica to advance.
+    pub(crate) has_parked_reads: bool,
+}
+
 /// Connects the applier to the protocol for one call.
 pub(crate) struct MachineDriver<'a> {
     pub(crate) replica: &'a mut Replica,
@@ -26,9 +35,9 @@ pub(crate) struct MachineDriver<'a> {
 
 impl MachineDriver<'_> {
     /// Applies committed entries as far as the shard's apply budget allows, and acknowledges the requests that waited
-    /// for them. Unless `may_read` is set, the state machine gets only cached entries.
+    /// for them.
     #[inline]
-    pub(crate) fn apply_committed(&mut self, ports: &mut ApplyPorts<'_>, may_read: bool) {
+    pub(crate) fn apply_committed(&mut self, ports: &mut ApplyPorts<'_>, reads: ReadState) {
         self.advance(ports);
         let applied = self.applier.processed_to();
         let limit = self.replica.durability().applicable_after(applied);
@@ -38,7 +47,7 @@ impl MachineDriver<'_> {
             limit
         };
         match self.applier.machine() {
-            Some(_) => self.apply_up_to(ports, limit, may_read),
+            Some(_) => self.apply_up_to(ports, limit, reads),
             None if self.replica.log().is_corrupt() => self.skip_corrupt_entries(),
             None => self.applier.record_applicable(limit),
         }
@@ -56,14 +65,22 @@ impl MachineDriver<'_> {
             && !self.applier.machine().is_some_and(|machine| machine.must_await_log(ports.now))
     }
 
-    fn apply_up_to(&mut self, ports: &mut ApplyPorts<'_>, limit: Index, may_read: bool) {
+    fn apply_up_to(&mut self, ports: &mut ApplyPorts<'_>, limit: Index, reads: ReadState) {
+        let is_awaited = self.replica.is_leader() || reads.has_parked_reads;
+        let can_wait = !is_awaited && self.applier.next_range(limit).is_some();
+        if self.applier.pacer().is_some_and(|pacer| pacer.holds(ports.now, can_wait)) {
+            return;
+        }
         let id = self.replica.partition();
         while let Some((first, last, bytes_max)) = self.applier.next_range(limit)
             && ports.budget.may_apply(id, ports.precise_now())
         {
             if let Some(range) = ports.log.wal().cached(id, first, last, bytes_max) {
+                if let Some(pacer) = self.applier.pacer() {
+                    pacer.record_batch(ports.now, range.last == limit);
+                }
                 self.apply_range(ports, range);
-            } else if may_read
+            } else if reads.may_read_disk
                 && ports.log.read(ReadPurpose::Apply { partition: id }, (first, last), bytes_max)
             {
                 self.applier.set_reading(true);
@@ -190,7 +207,7 @@ mod tests {
         applier.on_committed(Index(10));
         let mut wal = TestWal::default();
         let mut clients = TestClients::default();
-        let may_read = true;
+        let reads = ReadState { may_read_disk: true, has_parked_reads: false };
         let ports = &mut ApplyPorts {
             now: CLOCK.now,
             log: wal.reader(),
@@ -199,7 +216,7 @@ mod tests {
             results: &mut Default::default(),
             outbox: &mut Default::default(),
         };
-        MachineDriver { replica: &mut replica, applier: &mut applier }.apply_committed(ports, may_read);
+        MachineDriver { replica: &mut replica, applier: &mut applier }.apply_committed(ports, reads);
         assert!(
             matches!(clients.responses(), [Ok(Reply::Appended { position, .. })] if position.index == Index(10))
         );

@@ -8,6 +8,7 @@
 //! | `view` | the [`MachineView`]: the condition of the state machine, for the other parts and the shard |
 //! | `machine` | the progress of a state machine through the log |
 //! | `machine_slot` | the thread on which a state machine is called |
+//! | `pacer` | how long a follower lets entries collect for its next batch |
 //! | `budget` | the time that state machines may use on the shard |
 //! | `core_machine` | the state machine of the consistent core |
 //! | `lag` | whether the state machine keeps up with its log |
@@ -26,6 +27,7 @@ mod imported_state;
 mod lag;
 mod machine;
 mod machine_slot;
+mod pacer;
 pub(crate) mod snapshot_files;
 mod view;
 mod waiters;
@@ -33,7 +35,7 @@ mod waiters;
 pub(crate) use applier::Applier;
 pub(crate) use budget::ApplyBudget;
 pub(crate) use core_machine::CoreMachine;
-pub(crate) use driver::{ApplyPorts, MachineDriver};
+pub(crate) use driver::{ApplyPorts, MachineDriver, ReadState};
 pub(crate) use machine::{CapturedState, Machine, SnapshotPurpose};
 pub(crate) use view::MachineView;
 pub(crate) use waiters::{AwaitedEntry, Waiter};

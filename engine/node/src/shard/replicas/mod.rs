@@ -391,6 +391,7 @@ impl Replicas {
         self.running.poll_touched(|local_replica| {
             let id = local_replica.id();
             local_replica.poll_repair(cx);
+            local_replica.apply_for_parked_reads(cx);
             let unsent_after = local_replica.replicate(cx, leader_first);
             local_replica.check_held_back(cx);
             if let Some(leadership) = local_replica.publish() {

@@ -1,6 +1,7 @@
 //! Checks that the simulator finds bugs in a small persistent state machine, and passes the state machine when it has
 //! none. The remaining tests are ordinary tests on a `TestCluster`.
 
+mod follower_batches;
 mod power_loss;
 mod state_faults;
 
