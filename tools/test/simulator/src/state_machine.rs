@@ -43,7 +43,8 @@ pub(crate) enum StateMachineStepKind {
     Opened,
     Installed,
     Applied,
-    /// The state was flushed, and its last entry was applied from the log since the state was opened or installed.
+    /// The state was flushed, and its last entry was applied from the log since the state was opened or installed. No
+    /// later replica has replaced that log.
     Flushed,
 }
 
@@ -106,6 +107,8 @@ struct JournalState {
     disk: BTreeMap<PartitionId, (StateMachineState, StateMachineState)>,
     /// The current state of each state machine of the running process.
     current: BTreeMap<PartitionId, StateMachineState>,
+    /// The number of state machines that have been created for each partition.
+    machine_counts: BTreeMap<PartitionId, u64>,
     /// The partitions whose snapshots fail.
     failing_snapshots: Vec<PartitionId>,
     /// The number of snapshots that have been captured. Flushes do not count.
@@ -150,6 +153,7 @@ impl Journal {
             steps,
             disk,
             current: BTreeMap::new(),
+            machine_counts: BTreeMap::new(),
             failing_snapshots,
             snapshot_count: 0,
             fails_snapshots: false,
@@ -261,12 +265,14 @@ impl Journal {
 
     /// Creates a state machine that reports to this journal.
     pub(crate) fn new_state_machine(&self, partition: PartitionId) -> Box<dyn StateMachine> {
-        let journal = self.lock();
+        let mut journal = self.lock();
+        let number = *journal.machine_counts.entry(partition).and_modify(|count| *count += 1).or_insert(1);
         let mut random = Random::new(journal.seed ^ partition.0);
         let on_disk = random.below(4) < journal.profile.on_disk;
         let on_shard = random.below(4) < journal.profile.on_shard;
         Box::new(RecordingStateMachine {
             partition,
+            number,
             on_disk,
             on_shard,
             state: StateMachineState::default(),
@@ -283,6 +289,8 @@ impl Journal {
 /// A state machine that hashes the records that it applies, and reports each step to its node's journal.
 struct RecordingStateMachine {
     partition: PartitionId,
+    /// Counts the state machines of the partition on this node, from 1.
+    number: u64,
     on_disk: bool,
     on_shard: bool,
     state: StateMachineState,
@@ -391,7 +399,9 @@ impl StateMachine for RecordingStateMachine {
         assert!(self.on_disk, "a state in memory is never flushed");
         self.maybe_request_retry(4)?;
         self.journal.lock().disk.insert(self.partition, (self.state, self.state));
-        if self.is_from_log {
+        // Seed 40185: a slow flush may end after its replica was removed and added again with an empty log.
+        let has_successor = self.journal.lock().machine_counts[&self.partition] > self.number;
+        if self.is_from_log && !has_successor {
             self.report_state(StateMachineStepKind::Flushed);
         }
         Ok(())
