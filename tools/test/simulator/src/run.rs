@@ -158,6 +158,7 @@ fn check_liveness(run: &mut Run) -> CheckResult {
     fault_free::wait_for_catch_up(run)?;
     kafka::check_progress(run)?;
     fault_free::wait_for_repairs(run)?;
+    fault_free::wait_for_states(run)?;
     backups::take_last_backup(run)?;
     consistent_core::check_core_liveness(run)?;
     progress::check_progress(run)?;

@@ -108,7 +108,9 @@ impl SingleNodeChecker {
         let context = || format!("node {node} partition {partition}, with a hostile member in the cluster");
         let watermarks = replica.watermarks();
         let log = disk.log(partition);
-        let observed = self.replicas.entry((node, partition)).or_default();
+        // Seed 40292: a snapshot from before these checks was verified when it was taken, and a fault may have hit it since.
+        let first_seen = || ObservedState { snapshot: replica.log().snapshot(), ..ObservedState::default() };
+        let observed = self.replicas.entry((node, partition)).or_insert_with(first_seen);
         // A node that was removed from the partition and added again gets a new replica with an empty log.
         let added_at = replica.member().added_at;
         if std::mem::replace(&mut observed.added_at, added_at) < added_at && watermarks.last == Index::ZERO {

@@ -124,6 +124,29 @@ pub(super) fn wait_for_progress(run: &mut Run) -> CheckResult {
     })
 }
 
+/// Checks that every lost state is rebuilt, if another replica has a state to rebuild it from.
+pub(super) fn wait_for_states(run: &mut Run) -> CheckResult {
+    run.run_within(CATCH_UP_MAX_NS, |testbed| rebuildable_state(testbed).is_none())?;
+    rebuildable_state(&run.testbed).map_or(Ok(()), |(node, partition)| {
+        violated(18, format!("node {node} does not rebuild its state of partition {partition}"))
+    })
+}
+
+/// Returns a node and a partition whose state machine is missing its state there, although another replica has one.
+fn rebuildable_state(testbed: &Testbed) -> Option<(u64, u64)> {
+    let nodes_where = |partition: u64, is_missing: bool| {
+        testbed.cluster.nodes.keys().copied().filter(move |node| {
+            let replica = testbed.cluster.replica(*node, PartitionId(partition));
+            let environment = replica.map(|replica| replica.environment());
+            environment.is_some_and(|it| it.has_state_machine && it.missing_state == is_missing)
+        })
+    };
+    testbed.checkers.partitions().iter().find_map(|&partition| {
+        let node = nodes_where(partition, true).next()?;
+        nodes_where(partition, false).next().map(|_| (node, partition))
+    })
+}
+
 /// Checks that all corruption is found and repaired, even if no client reads it.
 pub(super) fn wait_for_repairs(run: &mut Run) -> CheckResult {
     let deadline = run.testbed.now() + REPAIR_MAX_NS;
