@@ -52,7 +52,7 @@ pub use report::{Alarm, AlarmKind, Metrics, PeerReport, ReplicaCounts, ShardRepo
 pub use request::{
     Conditions, ConsistencyLevel, Export, Read, Request, Start, Until, WaitPolicy, Write, read_bounds,
 };
-pub use results::{IndexedResults, NoResult, RecordResults};
+pub use results::{IndexedResults, NoResult, RecordResults, ResultBuffer};
 pub use routes::{Host, PartitionRoute, Routes};
 pub use status::{
     CorruptionStatus, FollowerStatus, NodeStatus, PartitionStatus, QueueStatus, ReplicaRole, ScrubStatus,

@@ -86,6 +86,7 @@ impl Appended {
     ///
     /// # Errors
     /// If the record has no result. It is in the log nevertheless.
+    #[inline]
     pub fn result(&self) -> Result<Bytes, NoResult> {
         self.results.last()
     }

@@ -3,7 +3,8 @@
 //! They have one encoding, which a node's cache, its response and the caller's futures share. Each record has a
 //! little-endian `u16`, which is either the length of the result that follows or the complement of a [`NoResult`] code.
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
+use std::ops::Range;
 use tidelog_types::limits::{RECORDS_MAX, RESULT_BYTES_MAX, RESULTS_BYTES_MAX};
 
 const PREFIX_BYTES: usize = size_of::<u16>();
@@ -87,6 +88,15 @@ impl RecordResults {
         self.0.as_deref().map_err(|reason| *reason)
     }
 
+    /// Returns a copy that uses the next free bytes of `block`.
+    #[must_use]
+    pub fn copy_to(&self, block: &mut BytesMut) -> RecordResults {
+        RecordResults(self.encoded().map(|encoded| {
+            block.extend_from_slice(encoded);
+            block.split().freeze()
+        }))
+    }
+
     /// Removes and returns the results of the first `count` records.
     #[inline]
     pub fn take_first(&mut self, count: u64) -> RecordResults {
@@ -100,6 +110,7 @@ impl RecordResults {
     ///
     /// # Errors
     /// If that record has no result.
+    #[inline]
     pub fn last(&self) -> Result<Bytes, NoResult> {
         let encoded = self.0.as_ref().map_err(|reason| *reason)?;
         let (result, end) = walk(encoded).last().unwrap_or((Ok(0), 0));
@@ -110,20 +121,86 @@ impl RecordResults {
 impl<'a> FromIterator<Result<&'a [u8], NoResult>> for RecordResults {
     /// Encodes one result for each record. A result above 32 KiB becomes [`NoResult::TooLarge`].
     fn from_iter<I: IntoIterator<Item = Result<&'a [u8], NoResult>>>(results: I) -> RecordResults {
-        let results = results.into_iter();
-        // Most results are about as long as a number.
-        let mut encoded = Vec::with_capacity(results.size_hint().0 * (PREFIX_BYTES + size_of::<u64>()));
-        for result in results {
-            let (prefix, bytes) = match result {
-                Ok(bytes) if bytes.len() <= RESULT_BYTES_MAX => (bytes.len() as u16, bytes),
-                Ok(_) => (!(NoResult::TooLarge as u16), &[][..]),
-                Err(reason) => (!(reason as u16), &[][..]),
-            };
-            encoded.extend_from_slice(&prefix.to_le_bytes());
-            encoded.extend_from_slice(bytes);
+        let mut encoded = Vec::new();
+        results.into_iter().for_each(|result| encode(result, &mut encoded));
+        RecordResults(Ok(encoded.into()))
+    }
+}
+
+/// Collects the results of consecutive records, which may be set in any order.
+///
+/// Each result is encoded when it is set. Results that were set in order are therefore adjacent, unless they are empty
+/// or missing, and are copied together.
+#[derive(Debug, Default)]
+pub struct ResultBuffer {
+    /// The range of each record's result in `encoded`.
+    ranges: Vec<Range<u32>>,
+    /// The [`SHARED_RESULTS`], followed by the results that were set.
+    encoded: Vec<u8>,
+    /// The total length of the results that were set, without their prefixes.
+    result_bytes: usize,
+}
+
+/// The results that have no bytes. A [`ResultBuffer`] stores them once, and records share them.
+const SHARED_RESULTS: [Result<&[u8], NoResult>; 3] =
+    [Ok(&[]), Err(NoResult::TooLarge), Err(NoResult::NoMemory)];
+/// The ranges of the `SHARED_RESULTS` in a buffer.
+const EMPTY: Range<u32> = 0..2;
+const TOO_LARGE: Range<u32> = 2..4;
+const NO_MEMORY: Range<u32> = 4..6;
+/// The memory that a [`ResultBuffer`] keeps when it is reset.
+const RETAINED_BYTES: usize = 256 << 10;
+
+impl ResultBuffer {
+    /// Starts again with `count` records, whose results are empty.
+    #[inline]
+    pub fn reset(&mut self, count: usize) {
+        self.result_bytes = 0;
+        self.ranges.clear();
+        self.ranges.resize(count, EMPTY);
+        self.encoded.truncate(NO_MEMORY.end as usize);
+        self.encoded.shrink_to(RETAINED_BYTES);
+        if self.encoded.is_empty() {
+            // Most results are about as long as a number.
+            self.encoded.reserve((SHARED_RESULTS.len() + count) * (PREFIX_BYTES + size_of::<u64>()));
+            SHARED_RESULTS.into_iter().for_each(|result| encode(result, &mut self.encoded));
         }
+    }
+
+    /// Sets the result of the record at `index`, if there is such a record. A result above 32 KiB becomes
+    /// [`NoResult::TooLarge`], and one that would take the buffer above 32 MiB becomes [`NoResult::NoMemory`].
+    #[inline]
+    pub fn set(&mut self, index: usize, result: &[u8]) {
+        let Some(range) = self.ranges.get_mut(index) else { return };
+        *range = if result.is_empty() {
+            EMPTY
+        } else if result.len() > RESULT_BYTES_MAX {
+            TOO_LARGE
+        } else if self.result_bytes + result.len() > RESULTS_BYTES_MAX {
+            NO_MEMORY
+        } else {
+            let start = self.encoded.len();
+            self.result_bytes += result.len();
+            encode(Ok(result), &mut self.encoded);
+            start as u32..self.encoded.len() as u32 // the prefixes at most triple `RESULTS_BYTES_MAX`
+        };
+    }
+
+    /// Returns the result of the record at `index`, if there is such a record and it has a result.
+    pub fn get(&self, index: usize) -> Option<&[u8]> {
+        let (result, end) = parse(&self.encoded, self.ranges.get(index)?.start as usize)?;
+        Some(&self.encoded[end - result.ok()?..end])
+    }
+
+    /// Returns the results of these records, or `None` if one of the records does not exist.
+    pub fn results(&self, indexes: Range<usize>) -> Option<RecordResults> {
+        let ranges = self.ranges.get(indexes)?;
         // The result cache counts the length, so no spare capacity may remain.
-        RecordResults(Ok(encoded.into_boxed_slice().into()))
+        let mut encoded = Vec::with_capacity(ranges.iter().map(Range::len).sum());
+        for run in ranges.chunk_by(|range, next| range.end == next.start) {
+            encoded.extend_from_slice(&self.encoded[run[0].start as usize..run[run.len() - 1].end as usize]);
+        }
+        Some(RecordResults(Ok(encoded.into())))
     }
 }
 
@@ -132,14 +209,15 @@ impl<'a> FromIterator<Result<&'a [u8], NoResult>> for RecordResults {
 pub struct IndexedResults {
     results: RecordResults,
     /// The position after each record's result in the encoding.
-    ends: Vec<usize>,
+    ends: Vec<u32>,
 }
 
 impl IndexedResults {
     /// Indexes the results.
     #[inline]
     pub fn new(results: RecordResults) -> IndexedResults {
-        let ends = results.encoded().map(|encoded| walk(encoded).map(|(_, end)| end).collect());
+        // An end is at most `ENCODED_BYTES_MAX`.
+        let ends = results.encoded().map(|encoded| walk(encoded).map(|(_, end)| end as u32).collect());
         IndexedResults { results, ends: ends.unwrap_or_default() }
     }
 
@@ -149,9 +227,22 @@ impl IndexedResults {
     /// If there are fewer results.
     #[inline]
     pub fn get(&self, index: usize) -> RecordResults {
-        let range = || index.checked_sub(1).map_or(0, |previous| self.ends[previous])..self.ends[index];
+        let end_of = |index: usize| self.ends[index] as usize;
+        let range = || index.checked_sub(1).map_or(0, end_of)..end_of(index);
         RecordResults(self.results.0.as_ref().map(|encoded| encoded.slice(range())).map_err(|reason| *reason))
     }
+}
+
+/// Appends the encoding of a result. A result above 32 KiB becomes [`NoResult::TooLarge`].
+#[inline]
+fn encode(result: Result<&[u8], NoResult>, encoded: &mut Vec<u8>) {
+    let (prefix, bytes) = match result {
+        Ok(bytes) if bytes.len() <= RESULT_BYTES_MAX => (bytes.len() as u16, bytes),
+        Ok(_) => (!(NoResult::TooLarge as u16), &[][..]),
+        Err(reason) => (!(reason as u16), &[][..]),
+    };
+    encoded.extend_from_slice(&prefix.to_le_bytes());
+    encoded.extend_from_slice(bytes);
 }
 
 /// The length of a result or the reason why it is missing, and the position after it.
@@ -169,6 +260,7 @@ fn parse(encoded: &[u8], start: usize) -> Option<ParsedResult> {
     (end <= encoded.len()).then_some((result, end))
 }
 
+#[inline]
 fn walk(encoded: &[u8]) -> impl Iterator<Item = ParsedResult> {
     std::iter::successors(parse(encoded, 0), |(_, end)| parse(encoded, *end))
 }
@@ -195,6 +287,25 @@ mod tests {
             assert_eq!(indexed.get(index).last(), expected.map(Bytes::from));
             assert_eq!(results.take_first(1).last(), expected.map(Bytes::from));
         }
+    }
+
+    #[test]
+    fn buffer_encodes_results_by_index_in_whichever_order_they_were_set() {
+        let mut buffer = ResultBuffer::default();
+        let too_long = [7; RESULT_BYTES_MAX + 1];
+        let expected: [Result<&[u8], NoResult>; 5] =
+            [Ok(b"a"), Ok(b"bb"), Ok(b""), Err(NoResult::TooLarge), Ok(b"last")];
+        for order in [[0, 1, 3, 4], [4, 3, 1, 0], [1, 4, 0, 3]] {
+            buffer.reset(expected.len());
+            buffer.set(4, b"replaced");
+            order.into_iter().for_each(|index| buffer.set(index, expected[index].unwrap_or(&too_long)));
+            for start in 0..expected.len() {
+                let encoded = RecordResults::from_iter(expected[start..].iter().copied());
+                assert_eq!(buffer.results(start..expected.len()), Some(encoded));
+                assert_eq!(buffer.get(start), expected[start].ok());
+            }
+        }
+        assert!(buffer.results(0..6).is_none() && buffer.get(5).is_none());
     }
 
     #[test]

@@ -51,9 +51,11 @@ impl BatchHead {
     /// If the format or the count is invalid, or the payload does not match them.
     #[inline]
     pub fn check(self, payload: &[u8]) -> Result<usize, BatchError> {
-        if self == BatchHead::ONE {
-            return Ok(payload.len());
-        }
+        if self == BatchHead::ONE { Ok(payload.len()) } else { self.check_framing(payload) }
+    }
+
+    /// The part of [`Self::check`] that a single record does not need.
+    fn check_framing(self, payload: &[u8]) -> Result<usize, BatchError> {
         if self.format > Self::FRAMED {
             return Err(BatchError::Format(self.format));
         }
@@ -135,6 +137,7 @@ impl<'a> Iterator for BatchRecords<'a> {
 
 /// Reads a LEB128 length and returns it with the remaining bytes. The length has at most four bytes, which is enough
 /// for any payload.
+#[inline]
 fn read_length(bytes: &[u8]) -> Option<(usize, &[u8])> {
     let mut len = 0;
     for (i, byte) in bytes.iter().take(4).enumerate() {

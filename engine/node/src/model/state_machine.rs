@@ -62,19 +62,14 @@ use std::any::Any;
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, Cursor, Read};
-use std::ops::Range;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
-use tidelog_protocol::{NoResult, RecordResults};
-use tidelog_types::limits::{RESULT_BYTES_MAX, RESULTS_BYTES_MAX};
+use tidelog_protocol::{RecordResults, ResultBuffer};
 use tidelog_types::{
     BatchHead, Generation, Index, Offset, Offsets, PartitionId, Position, RecordHeader, ReplicatedMs,
     SessionRef, u32_at, u64_at,
 };
-
-/// The memory for results that is retained from one batch to the next.
-const RETAINED_RESULT_BYTES: usize = 256 << 10;
 
 /// The result of a call to a state machine.
 pub type Result<T> = std::result::Result<T, MachineError>;
@@ -355,37 +350,26 @@ impl<'a> Entry<'a> {
 pub struct Results {
     /// The offset of the batch's first record.
     first: Offset,
-    /// The range of each record's result in `bytes`, starting with the record `first`.
-    ranges: Vec<std::result::Result<Range<u32>, NoResult>>,
-    bytes: Vec<u8>,
+    buffer: ResultBuffer,
 }
 
 impl Results {
     /// Sets the result of the record of this batch that has this offset. The caller that appended the record gets the
     /// result from [`crate::Appended::result`], if it is still waiting. The default is an empty result.
     ///
-    /// A result that is longer than 32 KiB becomes [`NoResult::TooLarge`]. Once the results of a batch have 32 MiB,
-    /// further ones become [`NoResult::NoMemory`].
+    /// A result that is longer than 32 KiB becomes [`NoResult::TooLarge`](crate::NoResult::TooLarge). Once the results
+    /// of a batch have 32 MiB, further ones become [`NoResult::NoMemory`](crate::NoResult::NoMemory).
     #[inline]
     pub fn set(&mut self, offset: Offset, result: impl AsRef<[u8]>) {
-        let result = result.as_ref();
-        let start = self.bytes.len();
-        let end = start + result.len();
-        let Some(range) = self.slot(offset).and_then(|slot| self.ranges.get_mut(slot)) else { return };
-        *range = if result.len() > RESULT_BYTES_MAX {
-            Err(NoResult::TooLarge)
-        } else if end > RESULTS_BYTES_MAX {
-            Err(NoResult::NoMemory)
-        } else {
-            self.bytes.extend_from_slice(result);
-            Ok(start as u32..end as u32) // both are at most `RESULTS_BYTES_MAX`
-        };
+        if let Some(slot) = self.slot(offset) {
+            self.buffer.set(slot, result.as_ref());
+        }
     }
 
     /// Returns the result of the record with this offset, unless the result was too long or the record belongs to
     /// another batch.
     pub fn get(&self, offset: Offset) -> Option<&[u8]> {
-        self.bytes_of(self.ranges.get(self.slot(offset)?)?).ok()
+        self.buffer.get(self.slot(offset)?)
     }
 
     #[inline]
@@ -393,26 +377,15 @@ impl Results {
         usize::try_from(offset.0.checked_sub(self.first.0)?).ok()
     }
 
-    fn bytes_of(
-        &self,
-        range: &std::result::Result<Range<u32>, NoResult>,
-    ) -> std::result::Result<&[u8], NoResult> {
-        range.clone().map(|range| &self.bytes[range.start as usize..range.end as usize])
-    }
-
     /// Resets the results for a batch with the records at these offsets.
     pub(crate) fn reset(&mut self, offsets: Offsets) {
         self.first = offsets.start;
-        self.bytes.clear();
-        self.bytes.shrink_to(RETAINED_RESULT_BYTES);
-        self.ranges.clear();
-        self.ranges.resize(offsets.len() as usize, Ok(0..0)); // at most the records of a batch
+        self.buffer.reset(offsets.len() as usize); // at most the records of a batch
     }
 
     /// Returns the results of the records at these offsets, if they belong to this batch.
     pub(crate) fn encode(&self, offsets: Offsets) -> Option<RecordResults> {
-        let ranges = self.ranges.get(self.slot(offsets.start)?..self.slot(offsets.end)?)?;
-        Some(ranges.iter().map(|range| self.bytes_of(range)).collect())
+        self.buffer.results(self.slot(offsets.start)?..self.slot(offsets.end)?)
     }
 }
 
@@ -600,6 +573,8 @@ pub fn unpack(snapshot: &mut dyn Read, dir: &Path) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use tidelog_protocol::NoResult;
+    use tidelog_types::limits::{RESULT_BYTES_MAX, RESULTS_BYTES_MAX};
 
     #[test]
     fn applied_round_trips_and_flipped_bit_requests_rebuild() {

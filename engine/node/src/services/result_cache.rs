@@ -4,12 +4,19 @@
 //! Every replica caches the results, so a new leader has those of its predecessor. They are not part of any snapshot,
 //! and are never written to disk.
 
+use bytes::BytesMut;
 use std::collections::{BTreeMap, VecDeque};
 use tidelog_protocol::{NoResult, RecordResults};
 use tidelog_types::{Generation, Index, PartitionId, Position};
 
 /// The memory overhead of the results of an entry, in addition to their bytes.
 const ENTRY_OVERHEAD_BYTES: usize = 160;
+/// The size of a block of memory that the results of consecutive entries share. An allocation for each entry would
+/// fragment the heap, and searching that heap takes about as long as applying small commands.
+const BLOCK_BYTES: usize = 256 << 10;
+/// Larger results keep their own allocation, so that little of a block is unused, and nothing large is copied while the
+/// cache is locked.
+const SHARED_BYTES_MAX: usize = BLOCK_BYTES / 8;
 
 type Key = (PartitionId, Index, Generation);
 
@@ -17,20 +24,29 @@ pub(crate) struct ResultCache {
     results: BTreeMap<Key, RecordResults>,
     /// The keys and their memory costs in bytes, oldest first.
     eviction_order: VecDeque<(Key, usize)>,
+    /// The unused rest of the newest block.
+    block: BytesMut,
     bytes: usize,
     bytes_max: usize,
 }
 
 impl ResultCache {
-    pub(crate) const fn new(bytes_max: usize) -> ResultCache {
-        ResultCache { results: BTreeMap::new(), eviction_order: VecDeque::new(), bytes: 0, bytes_max }
+    pub(crate) fn new(bytes_max: usize) -> ResultCache {
+        let (results, eviction_order, block) = Default::default();
+        ResultCache { results, eviction_order, block, bytes: 0, bytes_max }
     }
 
     /// Caches the results of an entry's records, unless they would evict everything else and still not fit.
     pub(crate) fn insert(&mut self, partition: PartitionId, entry: Position, results: RecordResults) {
         let key = (partition, entry.index, entry.generation);
-        let cost_bytes = ENTRY_OVERHEAD_BYTES + results.encoded().map_or(0, <[u8]>::len);
-        if cost_bytes <= self.bytes_max && self.results.insert(key, results).is_none() {
+        let encoded_bytes = results.encoded().map_or(0, <[u8]>::len);
+        let cost_bytes = ENTRY_OVERHEAD_BYTES + encoded_bytes;
+        if cost_bytes <= self.bytes_max && !self.results.contains_key(&key) {
+            let is_shared = encoded_bytes <= SHARED_BYTES_MAX;
+            if is_shared && encoded_bytes > self.block.capacity() {
+                self.block = BytesMut::with_capacity(BLOCK_BYTES);
+            }
+            self.results.insert(key, if is_shared { results.copy_to(&mut self.block) } else { results });
             self.eviction_order.push_back((key, cost_bytes));
             self.bytes += cost_bytes;
         }
@@ -51,6 +67,16 @@ impl ResultCache {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn entries_keep_their_own_results_across_blocks() {
+        let mut cache = ResultCache::new(16 << 20);
+        let position = |index: usize| Position::new(Index(index as u64), Generation(1));
+        // The results of the last entries are too large to share a block.
+        let results = |index: usize| RecordResults::from_iter(vec![Ok(&[index as u8; 1000][..]); index]);
+        (1..40).for_each(|index| cache.insert(PartitionId(1), position(index), results(index)));
+        assert!((1..40).all(|index| cache.get(PartitionId(1), position(index)) == results(index)));
+    }
 
     #[test]
     fn cache_retains_newest_16_mib_of_results() {
