@@ -16,6 +16,8 @@ use crate::workers::{self, WORKERS_MAX};
 use core::time::Duration;
 use tidelog::config::Config;
 use tidelog::{Cluster, Partition, Writer};
+use tidelog_types::framed_bytes;
+use tidelog_types::limits::PAYLOAD_BYTES_MAX;
 
 /// If a cluster does not respond to an append within this time, the record's outcome counts as unknown.
 const APPEND_TIMEOUT: Duration = Duration::from_secs(5);
@@ -197,10 +199,8 @@ impl Append {
         if !(1..=WORKERS_MAX.min(self.pace.in_flight_max().max(1))).contains(&self.workers) {
             return invalid("--workers must be 1 to 256, and at most the number of records in flight");
         }
-        let is_divisible =
-            matches!(self.pace, Pace::Closed { writers } if writers.is_multiple_of(self.batch_records));
-        if self.batch_records != 1 && !(self.path == AppendPath::Appends && is_divisible) {
-            return invalid("--batch needs --pipelined, and must divide the number of records in flight");
+        if self.batch_records != 1 {
+            self.validate_batches()?;
         }
         match (self.path, self.pace, deployment) {
             (AppendPath::Inline | AppendPath::Baseline { .. }, ..) | (.., DeploymentSpec::Cluster { .. })
@@ -235,6 +235,31 @@ impl Append {
             }
             _ => check_size(self.retention_bytes),
         }
+    }
+
+    fn validate_batches(&self) -> Result<(), BenchError> {
+        let invalid = |message: &str| Err(BenchError::Options(message.to_owned()));
+        let batches_in_flight = match (self.path, self.pace) {
+            (AppendPath::Appends, Pace::Closed { writers }) if writers.is_multiple_of(self.batch_records) => {
+                writers.checked_div(self.batch_records).unwrap_or(0)
+            }
+            _ => {
+                return invalid("--batch needs --pipelined, and must divide the number of records in flight");
+            }
+        };
+        if batches_in_flight < self.workers {
+            return invalid(
+                "each worker needs a batch in flight: raise --pipelined, or lower --batch or --workers",
+            );
+        }
+        let record_bytes = framed_bytes(self.payload_bytes.min(PAYLOAD_BYTES_MAX));
+        if record_bytes.saturating_mul(self.batch_records as usize) > PAYLOAD_BYTES_MAX {
+            return invalid(&format!(
+                "a batch may have at most {PAYLOAD_BYTES_MAX} bytes, including the lengths of its records: lower \
+                 --batch or --payload"
+            ));
+        }
+        Ok(())
     }
 
     fn name(&self) -> &'static str {

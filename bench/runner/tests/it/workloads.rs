@@ -77,7 +77,13 @@ fn batches_count_as_their_records_and_get_results() {
     };
     let run = short_run(DeploymentSpec::Embedded(&config));
     assert_eq!(measure(run, |run| append.run(run)).records % 7, 0);
-    assert!(matches!(Append { batch_records: 4, ..append }.run(&run), Err(BenchError::Options(_))));
+    // Seven such records fit into an append only without their lengths.
+    let payload_bytes = tidelog_types::limits::PAYLOAD_BYTES_MAX / 7;
+    for invalid in [Append { batch_records: 4, ..append }, Append { payload_bytes, ..append }] {
+        assert!(
+            matches!(invalid.run(&run), Err(BenchError::Options(message)) if message.contains("--batch"))
+        );
+    }
 }
 
 #[test]

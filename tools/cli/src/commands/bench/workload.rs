@@ -167,10 +167,10 @@ struct AppendPathArgs {
     #[arg(long, value_name = "N", conflicts_with = "way", value_parser = clap::value_parser!(u32).range(1..=4096), help_heading = "Advanced")]
     connections: Option<u32>,
     /// With --pipelined: number of records in each append. It must divide the number of records in flight
-    #[arg(long, value_name = "N", default_value_t = 1, conflicts_with = "way", requires = "pipelined", value_parser = clap::value_parser!(u32).range(1..=65_536))]
+    #[arg(long, value_name = "N", default_value_t = 1, conflicts_with_all = ["way", "closed"], requires = "pipelined", value_parser = clap::value_parser!(u32).range(1..=65_536))]
     batch: u32,
     /// Apply the records to a minimal state machine, and wait for the result of each
-    #[arg(long)]
+    #[arg(long, conflicts_with = "cluster")]
     state_machine: bool,
     /// Number of partitions over which the records are spread. Give each shard at least one
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=65_536))]
