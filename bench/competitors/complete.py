@@ -3,7 +3,7 @@
 Apache BookKeeper, dragonboat, NATS JetStream, Apache Kafka and etcd.
 
   bench/competitors/complete.py build                                  # optional: a run builds what is missing
-  bench/competitors/complete.py --dir /mnt/disk --save complete.json   # takes about two hours
+  bench/competitors/complete.py --dir /mnt/disk --save complete.json   # takes up to three hours
   bench/competitors/complete.py report complete.json --markdown complete.md --svg complete.svg
 
 README.md in this directory describes how each system is run, and what favours whom."""

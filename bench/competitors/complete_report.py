@@ -68,13 +68,12 @@ def main_systems(results):
 
 
 def against_best(turns):
-    """Returns the competitor with the highest median rate, Tidelog's median divided by that, and the same ratio in each round."""
+    """Returns the competitor with the highest median rate, and Tidelog's rate divided by that competitor's in each round."""
     competitors = {name: median(rates(own)) for name, own in turns.items() if own and is_competitor(name)}
     if not competitors or not turns.get('tidelog'):
         return None
     best = max(competitors, key=competitors.get)
-    by_round = [ours / theirs for ours, theirs in zip(rates(turns['tidelog']), rates(turns[best]))]
-    return best, median(rates(turns['tidelog'])) / competitors[best], by_round
+    return best, [ours / theirs for ours, theirs in zip(rates(turns['tidelog']), rates(turns[best]))]
 
 
 def notes(results, workload, name, turns):
@@ -106,8 +105,8 @@ def summary_table(results, heading, workloads):
     def row(workload):
         turns, ratio = turns_by_system(results, workload), ''
         if comparison := against_best(turns):
-            best, of_medians, by_round = comparison
-            ratio = f'**{of_medians:.2f}** ({min(by_round):.2f} to {max(by_round):.2f}), {results["systems"][best]["title"]}'
+            best, by_round = comparison
+            ratio = f'**{median(by_round):.2f}** ({min(by_round):.2f} to {max(by_round):.2f}), {results["systems"][best]["title"]}'
         return [workload_title(workload), *(cell(turns.get(name)) for name in main_systems(results)), ratio]
 
     titles = [system['title'] for system in main_systems(results).values()]
@@ -227,7 +226,7 @@ def panel(results, workload, left, top, width):
     turns = turns_by_system(results, workload)
     yield text(left, top, workload_title(workload), size=13, bold=True)
     if comparison := against_best(turns):
-        yield text(left + width, top, f'Tidelog ÷ best: {comparison[1]:.2f}', MUTED_COLOUR, size=11, anchor='end')
+        yield text(left + width, top, f'Tidelog ÷ best: {median(comparison[1]):.2f}', MUTED_COLOUR, size=11, anchor='end')
     yield f'<path d="M{left} {top + 6}h{width}" stroke="#d1d9e0"/>'
     axis = left + NAME_WIDTH
     scale = (width - NAME_WIDTH - VALUE_WIDTH) / max((rate for own in turns.values() for rate in rates(own)), default=1)
@@ -255,7 +254,7 @@ def plot(results):
     elements = [text(MARGIN, 30, title, size=16, bold=True), text(MARGIN, 50, host_description(results), MUTED_COLOUR)]
     for index, workload in enumerate(results['workloads']):
         elements += panel(results, workload, *corner(index), width)
-    legend = ['Longer is better. Each panel has its own scale.', f'Bars: median of {results["options"]["rounds"]} interleaved rounds. Lines: range.',
+    legend = ['Longer is better. Each panel has its own scale.', f'Bars and ratios: medians of {results["options"]["rounds"]} rounds. Lines: range.',
               'All nodes and the load share the cores and the disk.', 'Records are packed into batches wherever that is faster.']
     legend += ['etcd has only one log.'] * ('etcd' in results['systems'])
     legend += ['* Too few flushes for these records to be durable.'] * any(missed_flushes(each['turns']) for each in results['workloads'])
