@@ -55,8 +55,8 @@ pub static PROFILES: &[Profile] = &[
         name: "network-volume",
         kind: ProfileKind::Device,
         summary: "A cloud volume that takes about a millisecond for a write, and serves several at once. A shard keeps \
-                  four writes in flight, which lowers the latency and costs CPU time. The timeouts are those of \
-                  `cloud-ssd`.",
+                  four writes in flight, which lowers the latency and costs CPU time. It also lets a crash \
+                  tear more writes, as the tuning page explains. The timeouts are those of `cloud-ssd`.",
         settings: &[
             ("wal.in_flight", "4"),
             ("replication.heartbeat", "100ms"),
