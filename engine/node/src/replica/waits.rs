@@ -10,18 +10,19 @@ use tidelog_types::{Monotonic, NodeId, filled};
 const COMMIT_STUCK_AFTER: Duration = Duration::from_secs(10);
 const RECOVER_PLAN_COMMAND: &str = "tidelog recover plan";
 
-/// Returns the reason why a replica that has a leader makes no progress. Unlike [`wait_status`], this is cheap.
-pub(crate) fn stuck_reason(local_replica: &PartitionReplica, now: Monotonic) -> Option<&'static str> {
+/// Returns the reason why a replica that has a leader makes no progress. This is cheap if there is none.
+pub(crate) fn stuck_reason(local_replica: &PartitionReplica, now: Monotonic) -> Option<String> {
     let is_hung = local_replica.applier.machine().is_some_and(|machine| machine.stuck_for(now).is_some());
     if is_hung || local_replica.machine().is_blocked() || local_replica.machine().halt().is_some() {
-        return Some("its state machine is not applying entries");
+        let reason = local_replica.applier.blocked_reason(&local_replica.replica);
+        return Some(format!("its state machine {}", reason.as_deref().unwrap_or("is not applying entries")));
     }
     if local_replica.replica.has_gap() {
-        return Some("this node is missing records that were never trimmed, so it must be replaced");
+        return Some("this node is missing records that were never trimmed, so it must be replaced".into());
     }
     let since = local_replica.replicator.uncommitted_since()?;
     (now.since(since) >= COMMIT_STUCK_AFTER)
-        .then_some("its entries are not being written by a majority of voters")
+        .then(|| "its entries are not being written by a majority of voters".into())
 }
 
 /// Describes what a replica is waiting for, once it has waited longer than an election or a write would explain.

@@ -224,7 +224,7 @@ impl Monitor {
             (AlarmKind::MoveStuck, self.check_stuck_moves(inputs)),
             (
                 AlarmKind::PartitionStuck,
-                self.scan.last.stuck.map(|(id, reason)| format!("partition {id} is stuck: {reason}")),
+                self.scan.last.stuck.as_ref().map(|(id, reason)| format!("partition {id} is stuck: {reason}")),
             ),
             (AlarmKind::SnapshotStuck, inputs.open.and_then(|open| open.snapshots.problem(inputs.now))),
             (AlarmKind::RetentionSuspended, self.check_suspended_retention(inputs)),

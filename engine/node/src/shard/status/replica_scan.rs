@@ -65,7 +65,7 @@ pub(in crate::shard) struct ScanResult {
     /// The cursor that prevents the most bytes from being trimmed.
     pub(in crate::shard) cursor: Option<(PartitionId, CursorName)>,
     /// The first partition that makes no progress although it has a leader, with the reason.
-    pub(in crate::shard) stuck: Option<(PartitionId, &'static str)>,
+    pub(in crate::shard) stuck: Option<(PartitionId, String)>,
     /// The first partition that this shard leads and that has reached its quota, with that quota.
     pub(in crate::shard) at_quota: Option<(PartitionId, u64)>,
     /// The first partition that may have given up records.
@@ -153,7 +153,8 @@ impl ScanResult {
         if replica.status().is_long_leaderless(now) {
             self.replicas.leaderless += 1;
         } else {
-            self.stuck = self.stuck.or_else(|| waits::stuck_reason(local, now).map(|reason| (id, reason)));
+            self.stuck =
+                self.stuck.take().or_else(|| waits::stuck_reason(local, now).map(|reason| (id, reason)));
         }
         self.catch_up = self.catch_up.max(CatchUp::of(local, liveness, now));
         let sizes = self.sizes.get_or_insert_default();
