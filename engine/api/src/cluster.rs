@@ -20,7 +20,7 @@ use tidelog_protocol::{
     ConsistencyLevel, InvalidReason, Read, Reply, Request, RequestError, UnavailableReason, Until,
     WaitPolicy, Write,
 };
-use tidelog_types::{LogId, LogName, LogSettings, Monotonic, PartitionId, PrincipalId};
+use tidelog_types::{LogId, LogName, Monotonic, PartitionId, PrincipalId};
 
 /// The initial and the maximum backoff before a request to the consistent core is retried.
 const BACKOFF_MIN: Duration = Duration::from_millis(1);
@@ -85,10 +85,11 @@ impl Cluster {
         Cluster { core_timeout: timeout, partition_timeout: Some(timeout), ..self }
     }
 
-    /// Creates a log, which accepts writes immediately. If a log with this name and the same options already exists,
-    /// the call returns that log, so an application can call this at every startup.
+    /// Creates a log, which accepts writes immediately. If a log with this name already exists, the call returns that
+    /// log and leaves its settings as they are, because an operator may have changed them. An application can therefore
+    /// call this at every startup. [`Log::is_new`] says which has happened, and [`Log::info`] has the actual settings.
     ///
-    /// Fails with [`Error::InvalidName`], or with [`Error::Log`], for example if the log exists with different options.
+    /// Fails with [`Error::InvalidName`], or with [`Error::Log`], for example if the log exists with fewer partitions.
     ///
     /// # Examples
     /// ```
@@ -113,20 +114,20 @@ impl Cluster {
             let name = name?;
             let spec = options.spec()?;
             let id = LogId(call.cluster.backend.clock().unique_id());
-            let info = match call.command(Command::create_log(id, name.as_str(), options.spec()?)).await {
-                Err(exists_error @ Error::Log(LogRejection::Exists { .. })) => {
-                    let has_same_options = |info: &LogInfo| {
-                        // Ignore `suspended`, which a restore from a backup sets, because an application that creates
-                        // its log at every startup must also find it after a restore.
-                        let settings = LogSettings { suspended: spec.settings.suspended, ..info.settings };
-                        (info.partitions.len(), settings) == (spec.partitions, spec.settings)
-                            && spec.replicas.is_none_or(|replicas| replicas == info.replicas)
-                    };
-                    call.find(&name).await.ok().filter(has_same_options).ok_or(exists_error)?
-                }
-                result => result?.info,
+            let existing = match call.command(Command::create_log(id, name.as_str(), spec)).await {
+                Ok(view) => return Ok(Log::created(call.cluster, view.info)),
+                Err(Error::Log(LogRejection::Exists { .. })) => call.open(&name).await?,
+                Err(error) => return Err(error),
             };
-            Ok(Log::new(call.cluster, info))
+            // An operator may have changed any other option, but cannot have removed partitions.
+            if existing.partition_count() < spec.partitions {
+                let name = name.as_str().into();
+                let existing = existing.partition_count();
+                return Err(
+                    LogRejection::FewerPartitions { name, existing, requested: spec.partitions }.into()
+                );
+            }
+            Ok(existing)
         })
     }
 
@@ -157,7 +158,8 @@ impl Cluster {
     }
 
     /// Changes a log, and waits until every partition enforces the new settings. On a timeout, [`Error::Incomplete`]
-    /// lists the partitions that do not enforce them yet. Partitions cannot be added to a sealed log.
+    /// lists the partitions that do not enforce them yet. Partitions cannot be added to a sealed log, and only
+    /// [by force](LogChange::force) to a log with a state machine.
     ///
     /// New partitions start with the cursors that all existing partitions have, at offset 0 and without a fencing
     /// token.
@@ -177,7 +179,15 @@ impl Cluster {
                 let expected = Some(info.version);
                 let command = if spec.partitions > info.partitions.len() {
                     let cursors = call.common_cursors(&info).await?;
-                    Command::GrowLog { log, expected, spec, placement_nodes: Default::default(), cursors }
+                    let force = change.is_forced;
+                    Command::GrowLog {
+                        log,
+                        expected,
+                        spec,
+                        placement_nodes: Default::default(),
+                        cursors,
+                        force,
+                    }
                 } else {
                     Command::alter_log(log, expected, spec)
                 };

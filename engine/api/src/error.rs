@@ -1,7 +1,7 @@
 //! [`Error`]: the errors of requests, both in an application that embeds a node and in a network client.
 
 use tidelog_metadata::LogRejection;
-use tidelog_protocol::{BusyReason, InvalidReason, Outcome, RequestError, UnavailableReason};
+use tidelog_protocol::{BusyReason, InvalidReason, NoResult, Outcome, RequestError, UnavailableReason};
 use tidelog_types::InvalidName;
 
 /// The reason why a request was not executed, or why its outcome is unknown. The error covers all attempts of the
@@ -36,6 +36,9 @@ pub enum Error {
     /// The client, the queue or the writer has reached its limit of requests in flight. Nothing was sent.
     #[error("too many requests in flight, so this request was not sent. Wait for earlier requests to finish")]
     Full,
+    /// A typed command is in the log, but its reply is not available. Do not propose the command again.
+    #[error(transparent)]
+    NoResult(#[from] NoResult),
     /// No log has this name.
     #[error(
         "log {name:?} does not exist. `tidelog log list` shows the existing logs, and `tidelog log create` adds one"
@@ -84,7 +87,7 @@ pub enum Retry {
 
 impl Error {
     /// Returns whether to retry the request. A failed send terminates its [`Writer`](crate::Writer), so a retry needs a
-    /// new writer.
+    /// new writer. A [`LogWriter`](crate::LogWriter) remains usable.
     ///
     /// # Examples
     /// ```
@@ -99,6 +102,7 @@ impl Error {
             Error::Rejected(
                 RequestError::SessionsFull { .. }
                 | RequestError::Ahead { .. }
+                | RequestError::Invalid { reason: InvalidReason::NewerVersion, .. }
                 | RequestError::MembersUnchanged { retryable: true, .. },
             )
             | Error::Log(LogRejection::Deleting { .. }) => Retry::Later,
@@ -183,6 +187,7 @@ impl Error {
     pub const fn outcome(&self) -> Outcome {
         match self {
             Error::Rejected(error) => error.outcome(),
+            Error::NoResult(_) => Outcome::Done,
             Error::Unknown { .. } | Error::Incomplete { .. } => Outcome::Unknown,
             Error::Unavailable { .. }
             | Error::Busy { .. }

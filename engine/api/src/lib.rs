@@ -7,6 +7,8 @@
 //! | To | Use |
 //! |---|---|
 //! | create, open, alter, delete and list logs | [`Cluster`], [`Log`] |
+//! | propose commands to a typed state machine, and query it | [`typed`] |
+//! | write to a whole log by key, in order and without duplicates | [`LogWriter`] |
 //! | own a partition, and write in order across failovers | [`Writer`] |
 //! | append, trim, seal, and manage cursors | [`Partition`], [`writes`] |
 //! | read a range, or follow the log with a tail | [`reads`] |
@@ -64,6 +66,7 @@ mod shard_thread;
 mod tail;
 mod target;
 mod token;
+mod typed_layer;
 mod waiting;
 mod window;
 mod writer;
@@ -73,6 +76,7 @@ mod writer;
 #[doc(hidden)]
 pub mod internal {
     pub use crate::pages::{PageFetcher, PageRead};
+    pub use crate::typed_layer::{ReplyCode, read_record, tag_of};
     pub use crate::window::{Departure, Window};
 }
 
@@ -87,7 +91,7 @@ pub mod public {
     pub use crate::pending::Pending;
     pub use crate::token::Token;
     pub use crate::waiting::Waiting;
-    pub use crate::writer::Writer;
+    pub use crate::writer::{LogWriter, Writer};
     pub use bytes::Bytes;
     pub use tidelog_protocol::{Appended, Batch, ConsistencyLevel, NoResult, Outcome, Record, RequestError};
     pub use tidelog_types::{Fence, NodeId, Offset, Offsets, PartitionId};
@@ -99,6 +103,11 @@ pub mod public {
         pub use tidelog_metadata::{LogInfo, LogState};
         pub use tidelog_protocol::{Bounds, Cursor, Description};
         pub use tidelog_types::{CursorName, LogId, LogName, LogSettings, Suspended};
+    }
+
+    /// The schema of a typed state machine, and the handles that propose its commands and send its queries.
+    pub mod typed {
+        pub use crate::typed_layer::{Codec, Postcard, Schema, TypedLog, TypedPartition};
     }
 
     /// Writer options, conditional appends, sessions and bulk appends.

@@ -3,10 +3,12 @@
 //! The log's settings and its list of partitions come from the catalog in the consistent core.
 
 use crate::open_logs::Layout;
-use crate::{Cluster, Error, Partition, Pending};
+use crate::typed::{Schema, TypedLog};
+use crate::writes::WriterOptions;
+use crate::{Cluster, Error, LogWriter, Partition, Pending};
 use std::collections::VecDeque;
 use std::sync::{Arc, OnceLock};
-use tidelog_metadata::{LogInfo, PartitionIds};
+use tidelog_metadata::LogInfo;
 use tidelog_protocol::{Bounds, Description, RequestError};
 use tidelog_types::{Authority, LogId, Offset};
 
@@ -39,13 +41,23 @@ pub struct Log {
     /// The partition handles created so far, with a slot for each partition that existed when the log was opened. They
     /// are cached because creating a handle takes a lock, and an application may look up a partition for every record.
     partitions: Arc<[OnceLock<Box<Partition>>]>,
+    is_new: bool,
 }
 
 impl Log {
     pub(crate) fn new(cluster: Cluster, info: LogInfo) -> Log {
         let partitions = (0..info.partitions.len()).map(|_| OnceLock::new()).collect();
         let layout = cluster.backend().open_logs().layout(&cluster, &info);
-        Log { cluster, info: Arc::new(info), layout, partitions }
+        Log { cluster, info: Arc::new(info), layout, partitions, is_new: false }
+    }
+
+    pub(crate) fn created(cluster: Cluster, info: LogInfo) -> Log {
+        Log { is_new: true, ..Log::new(cluster, info) }
+    }
+
+    /// Whether this handle comes from the call of [`Cluster::create_log`] that created the log.
+    pub fn is_new(&self) -> bool {
+        self.is_new
     }
 
     /// The name of the log.
@@ -71,7 +83,7 @@ impl Log {
 
     /// The number of partitions. It can increase between two calls.
     pub fn partition_count(&self) -> u32 {
-        self.layout.with_partitions(PartitionIds::len)
+        self.layout.partition_count()
     }
 
     /// Returns the partition with this number. Every log has a partition 0.
@@ -79,13 +91,17 @@ impl Log {
     /// # Panics
     /// If the log has no such partition. [`Self::get_partition`] does not panic.
     pub fn partition(&self, number: u32) -> Partition {
-        self.get_partition(number).unwrap_or_else(|| {
-            panic!(
-                "partition {number} does not exist: log \"{}\" has {} partitions",
-                self.name(),
-                self.partition_count()
-            )
-        })
+        self.assert_has_partition(number);
+        self.get_partition(number).expect("the number of partitions never decreases")
+    }
+
+    pub(crate) fn assert_has_partition(&self, number: u32) {
+        let count = self.partition_count();
+        assert!(
+            number < count,
+            "partition {number} does not exist: log \"{}\" has {count} partitions",
+            self.name()
+        );
     }
 
     /// Returns the partition with this number, if the log has it.
@@ -113,6 +129,22 @@ impl Log {
     /// Returns the partition that a routing key maps to: see [`Self::number_for`].
     pub fn partition_for(&self, key: impl AsRef<[u8]>) -> Partition {
         self.partition(self.number_for(key))
+    }
+
+    /// Returns a new writer for all partitions of the log. [`LogWriter`] has an example.
+    pub fn writer(&self) -> LogWriter {
+        self.writer_with(WriterOptions::shared())
+    }
+
+    /// Returns a new writer for all partitions, with these options for each of them. If the options are those of an
+    /// exclusive writer, every send fails.
+    pub fn writer_with(&self, options: WriterOptions) -> LogWriter {
+        LogWriter::new(self.clone(), options)
+    }
+
+    /// Returns a new handle to the log's typed state machine, with a [writer](Self::writer) of its own.
+    pub fn typed<S: Schema>(&self) -> TypedLog<S> {
+        self.writer().typed()
     }
 
     /// Describes every partition: see [`Partition::describe`].

@@ -97,6 +97,7 @@ pub struct LogChange {
     require_fence: Option<bool>,
     until_snapshotted: Option<bool>,
     resumes_retention: bool,
+    pub(crate) is_forced: bool,
 }
 
 impl LogChange {
@@ -106,9 +107,15 @@ impl LogChange {
     }
 
     /// Increases the number of partitions. Some routing keys then map to the new partitions, but their existing records
-    /// are not moved.
+    /// are not moved. A log with a state machine therefore rejects this change, unless it is [forced](Self::force).
     pub fn partitions(self, partitions: u32) -> LogChange {
         LogChange { partitions: Some(partitions), ..self }
+    }
+
+    /// Adds the partitions even if the log has a state machine. **The keys that then map to the new partitions find
+    /// empty states there**, and the change cannot be undone.
+    pub fn force(self) -> LogChange {
+        LogChange { is_forced: true, ..self }
     }
 
     /// Sets the number of replicas. The cluster adds or removes them in the background.

@@ -9,6 +9,7 @@ use crate::clock::Timer;
 use crate::{Cluster, Error, Pending};
 use std::collections::BTreeMap;
 use std::pin::Pin;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
@@ -31,6 +32,8 @@ pub struct OpenLogs(Mutex<Weak<Refresher>>);
 pub(crate) struct Layout {
     log: LogId,
     state: Mutex<LayoutState>,
+    /// The number of partitions in `state`, which a writer needs for every record.
+    partition_count: AtomicU32,
     /// Keeps the refresh rounds running while this layout exists.
     refresher: Arc<Refresher>,
 }
@@ -77,8 +80,14 @@ impl OpenLogs {
         });
         *current_refresher = Arc::downgrade(&refresher);
         let existing = lock(&refresher.layouts).get(&info.id).and_then(Weak::upgrade);
-        let layout =
-            existing.unwrap_or_else(|| Arc::new(Layout { log: info.id, state: Mutex::default(), refresher }));
+        let layout = existing.unwrap_or_else(|| {
+            Arc::new(Layout {
+                log: info.id,
+                state: Mutex::default(),
+                partition_count: AtomicU32::new(0),
+                refresher,
+            })
+        });
         layout.update(Some(info), info.version);
         lock(&layout.refresher.layouts).insert(info.id, Arc::downgrade(&layout));
         layout
@@ -86,6 +95,11 @@ impl OpenLogs {
 }
 
 impl Layout {
+    #[inline]
+    pub(crate) fn partition_count(&self) -> u32 {
+        self.partition_count.load(Ordering::Acquire)
+    }
+
     pub(crate) fn with_partitions<T>(&self, f: impl FnOnce(&PartitionIds) -> T) -> T {
         f(&lock(&self.state).partitions)
     }
@@ -99,6 +113,7 @@ impl Layout {
             |info: &&LogInfo| (info.partitions.len(), version) > (partitions.len(), *known_version);
         if let Some(info) = info.filter(is_newer) {
             partitions.clone_from(&info.partitions);
+            self.partition_count.store(partitions.len(), Ordering::Release);
         }
         *known_version = version.max(*known_version);
     }

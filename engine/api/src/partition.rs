@@ -125,7 +125,7 @@ impl Partition {
     }
 
     /// Appends a batch idempotently, at most once per (session, sequence). A retry returns the offsets of the first
-    /// attempt, and also the state machine's result [while that is retained](crate::NoResult::Evicted). A [`Writer`]
+    /// attempt, and also the state machine's result [while that is retained](crate::NoResult). A [`Writer`]
     /// does all this automatically.
     ///
     /// # Examples
@@ -239,8 +239,12 @@ impl Partition {
     /// replica can respond, from a state that is as fresh as `consistency` requires.
     pub fn query(&self, query: impl Into<Bytes>, consistency: ConsistencyLevel) -> Pending<Bytes> {
         let wait_policy = WaitPolicy { time: Duration::ZERO, until: Until::Applied };
-        let request =
-            Request::Read(Read::Query { partition: self.id, consistency, wait_policy, query: query.into() });
+        let request = Request::Read(Read::Query {
+            partition: self.id,
+            consistency,
+            wait_policy,
+            query: query.into().into(),
+        });
         self.request(request, into_query_result).read_only()
     }
 

@@ -141,6 +141,17 @@ impl Pending<Appended> {
         let timeout_error = |_| RequestError::Unknown.into();
         Pending { source: PendingSource::Member(member, into_appended), timeout_error }
     }
+
+    /// Returns the future of a writer's send, with another conversion of its reply.
+    #[inline]
+    pub(crate) fn with_mapper<T>(self, map_reply: ReplyMapper<T>) -> Pending<T> {
+        let source = match self.source {
+            PendingSource::Response(receiver, _) => PendingSource::Response(receiver, map_reply),
+            PendingSource::Member(member, _) => PendingSource::Member(member, map_reply),
+            PendingSource::Future(_) => unreachable!("a send is a single request"),
+        };
+        Pending { source, timeout_error: self.timeout_error }
+    }
 }
 
 impl<T: Send + 'static> Pending<T> {

@@ -20,7 +20,7 @@ use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
-use tidelog_protocol::{Appended, NoResult, RecordResults, Reply, RequestError, Response};
+use tidelog_protocol::{Appended, NoResultReason, RecordResults, Reply, RequestError, Response};
 use tidelog_types::{Monotonic, Offsets};
 
 type RequestResult = Result<Reply, Error>;
@@ -233,7 +233,7 @@ impl Responder {
             // Move the results, instead of searching for the end of the request's share.
             let next_reply = || {
                 let results =
-                    std::mem::replace(&mut results, RecordResults::missing(NoResult::NoStateMachine));
+                    std::mem::replace(&mut results, RecordResults::missing(NoResultReason::NoStateMachine));
                 Ok(Reply::Appended { offsets, position, results })
             };
             return self.store(next_reply, arrived_at, |waker| wakers.push(waker));
@@ -642,7 +642,7 @@ mod tests {
                 let offset = Offset(next_offset);
                 next_offset += u64::from(group.request_count());
                 let offsets = Offsets::new(offset, group.request_count());
-                let results = RecordResults::missing(NoResult::NoStateMachine);
+                let results = RecordResults::missing(NoResultReason::NoStateMachine);
                 group.acknowledge_each(
                     Appended::new(offsets, tidelog_types::Position::ZERO, results),
                     &mut Vec::new(),

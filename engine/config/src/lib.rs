@@ -36,6 +36,8 @@ mod table;
 mod test_hooks;
 #[cfg(test)]
 mod tests;
+// For the workspace's own messages and flags.
+#[doc(hidden)]
 pub mod unit;
 
 pub use builder::ConfigBuilder;

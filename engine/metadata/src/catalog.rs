@@ -240,6 +240,27 @@ pub enum LogRejection {
         /// The log's name.
         name: String,
     },
+    /// The command would add partitions to a log with a state machine, and was not forced.
+    #[error(
+        "the log {name} has a state machine, so adding partitions would route some keys to empty states. Force the \
+         change only if the application does not route by key, or moves its state itself"
+    )]
+    HasStateMachine {
+        /// The log's name.
+        name: String,
+    },
+    /// The log to be created exists, but has fewer partitions than were requested.
+    #[error(
+        "the log {name} already exists with fewer partitions: it has {existing}, and {requested} were requested"
+    )]
+    FewerPartitions {
+        /// The log's name.
+        name: String,
+        /// The number of partitions that it has.
+        existing: u32,
+        /// The requested number.
+        requested: u32,
+    },
 }
 
 /// Checks the name of a log.

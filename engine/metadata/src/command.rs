@@ -192,6 +192,8 @@ pub enum Command {
         placement_nodes: BTreeMap<NodeId, PlacementNode>,
         /// The cursors that the added partitions start with.
         cursors: InitialCursors,
+        /// Whether to add the partitions even if the log has a state machine.
+        force: bool,
     },
     /// Creates the cluster's initial log (named `default`). Only the first such command has an effect. Only the core's
     /// leader sends it.

@@ -359,11 +359,16 @@ impl PartitionMap {
                 let created = self.create_log(log, author, name, spec, &placement_nodes, properties);
                 return Ok(self.log_outcome(created));
             }
+            Command::AlterLog { log, spec, .. } | Command::GrowLog { log, spec, force: false, .. }
+                if let Some(rejection) = self.stranded_state_rejection(log, spec) =>
+            {
+                return Ok(Outcome::LogRejected(rejection));
+            }
             Command::AlterLog { log, expected, spec, placement_nodes } => {
                 let altered = self.alter_log(log, author, expected, spec, &placement_nodes, BTreeMap::new());
                 return Ok(self.log_outcome(altered));
             }
-            Command::GrowLog { log, expected, spec, placement_nodes, cursors } => {
+            Command::GrowLog { log, expected, spec, placement_nodes, cursors, .. } => {
                 let altered = self.alter_log(log, author, expected, spec, &placement_nodes, cursors);
                 return Ok(self.log_outcome(altered));
             }
@@ -518,7 +523,7 @@ impl PartitionMap {
         if changed {
             self.table.update(partition, |entry| {
                 entry.state_machines.log_only_nodes.retain(|node| !self.departed.contains(node));
-                entry.state_machines.record(node, report);
+                entry.state_machines.record(node, report, &entry.members);
             });
         }
         changed

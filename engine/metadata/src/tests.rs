@@ -675,7 +675,8 @@ fn log_commands() -> impl Strategy<Value = Command> {
             spec,
             placement_nodes: placement_nodes()
         }),
-        (log_id(), spec()).prop_map(move |(log, spec)| Command::GrowLog {
+        (log_id(), spec(), any::<bool>()).prop_map(move |(log, spec, force)| Command::GrowLog {
+            force,
             log,
             expected: None,
             spec,

@@ -6,6 +6,7 @@
 pub use crate::mailbox::inbox_receiver::InboxReceiver;
 pub use crate::model::data_dir::DataDir;
 pub use crate::model::options::Options;
+pub use crate::model::typed::ErasedSchema;
 pub use crate::node::Node;
 pub use crate::node::directory_checks::KEY_HASH_VERSION;
 pub use crate::shard::{Shard, TickOutcome};
@@ -34,7 +35,7 @@ pub mod engine {
     pub use crate::api::engine::{CommandSender, Handles, command_channel, connect_shards};
     pub use crate::api::opening::{Prepared, prepare, prepare_without_network};
     pub use crate::api::service::Service;
-    pub use crate::mailbox::forwarder::Connect;
+    pub use crate::mailbox::forwarder::{Connect, NodeClient};
     pub use crate::mailbox::lifecycle::CatalogView;
     pub use crate::mailbox::watermarks::Watch;
     pub use crate::runtime::checks::startup_errors;

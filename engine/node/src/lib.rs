@@ -43,6 +43,57 @@ pub use tidelog_api::public::*;
 #[doc(inline)]
 pub use tidelog_config::{self as config, Config};
 
+/// Typed state machines: an application declares its commands and queries as Rust types, and Tidelog encodes them.
+///
+/// 1. Declare the types by implementing [`Schema`](typed::Schema).
+/// 2. Implement [`InMemory`](typed::InMemory) for a state in memory, or [`TypedStateMachine`](typed::TypedStateMachine)
+///    for a state in a database. Either makes your type a [`StateMachine`].
+/// 3. Get a handle from [`Log::typed`], on any node or remote client, and [propose](typed::TypedPartition::propose)
+///    commands.
+///
+/// # Examples
+/// ```
+/// use serde::{Deserialize, Serialize};
+/// use tidelog::typed::{InMemory, Postcard, Schema};
+/// use tidelog::{Config, ConsistencyLevel, LogOptions};
+///
+/// #[derive(Clone, Default, Serialize, Deserialize)]
+/// struct Counter(u64);
+///
+/// impl Schema for Counter {
+///     const NAME: &str = "counter";
+///     type Command = u64; // the amount to add
+///     type Reply = u64;
+///     type Query = ();
+///     type Answer = u64;
+///     type Codec = Postcard;
+/// }
+///
+/// impl InMemory for Counter {
+///     fn apply(&mut self, amount: u64) -> u64 {
+///         self.0 = self.0.saturating_add(amount);
+///         self.0
+///     }
+///     fn query(&self, (): ()) -> u64 {
+///         self.0
+///     }
+/// }
+///
+/// # let dir = tempfile::tempdir()?;
+/// let machines = tidelog::machines(|partition| (partition.log.as_str() == "visits").then(Counter::default));
+/// let engine = tidelog::open_with(Config::single(dir.path()), machines).wait()?;
+/// let log = engine.cluster().create_log("visits", LogOptions::until_snapshotted()).wait()?;
+/// let visits = log.typed::<Counter>().partition(0);
+/// assert_eq!(visits.propose(&2).wait()?, 2); // in async code, use .await
+/// assert_eq!(visits.query(&(), ConsistencyLevel::Linearizable).wait()?, 2);
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+pub mod typed {
+    pub use crate::model::typed::{Commands, InMemory, TypedStateMachine};
+    #[doc(inline)]
+    pub use tidelog_api::typed::*;
+}
+
 /// The lifecycle of an embedded node: its startup, its state machines, its events and its shutdown.
 pub mod embedded {
     pub use crate::api::engine::no_machines;

@@ -196,7 +196,9 @@ pub enum RequestError {
     #[error("the payload does not match its checksum: it was corrupted in transit. Send it again")]
     Checksum,
     /// The partition does not exist, or has no replica on this node.
-    #[error("this node has no partition {0}: list its partitions with `tidelog status --partitions`")]
+    #[error(
+        "this node has no replica of partition {0}: list its replicas with `tidelog status --partitions`"
+    )]
     NoSuchPartition(PartitionId),
     /// The node has not yet committed the entry that the read requires, either by its consistency level or by its read
     /// token.

@@ -29,6 +29,7 @@ mod histogram;
 pub mod kafka;
 mod operation;
 mod profile;
+mod query_body;
 mod read_token;
 mod reason;
 mod reply;
@@ -45,6 +46,7 @@ pub use error::{Outcome, RequestError, SessionScope};
 pub use histogram::Histogram;
 pub use operation::{Bounds, Cursor, Description, Expiry, Operation, ProducerSession, WriterAcquired};
 pub use profile::{AdmissionPool, AuditPolicy, Cost, Permission, RequestProfile, STATUS_RESPONSE_BYTES};
+pub use query_body::{QueryBody, StateReader};
 pub use read_token::{InvalidReadToken, ReadToken};
 pub use reason::{BusyReason, InvalidReason, TransferReason, UnavailableReason};
 pub use reply::{Appended, CorruptResponse, Page, Record, Records, Reply, Response};
@@ -52,7 +54,7 @@ pub use report::{Alarm, AlarmKind, Metrics, PeerReport, ReplicaCounts, ShardRepo
 pub use request::{
     Conditions, ConsistencyLevel, Export, Read, Request, Start, Until, WaitPolicy, Write, read_bounds,
 };
-pub use results::{IndexedResults, NoResult, RecordResults, ResultBuffer};
+pub use results::{IndexedResults, NoResult, NoResultReason, RecordResults, ResultBuffer};
 pub use routes::{Host, PartitionRoute, Routes};
 pub use status::{
     CorruptionStatus, FollowerStatus, NodeStatus, PartitionStatus, QueueStatus, ReplicaRole, ScrubStatus,

@@ -71,6 +71,10 @@ pub enum InvalidReason {
     Token,
     /// The batch is empty, has too many records, or does not match its declared format and count.
     Batch,
+    /// The sender and a typed state machine differ in their types or their codec.
+    Schema,
+    /// The typed command needs a version of its schema that some replica does not run yet. Retry after the upgrade.
+    NewerVersion,
 }
 
 /// The reason why leadership was not transferred.

@@ -88,13 +88,13 @@ impl Appended {
     /// If the record has no result. It is in the log nevertheless.
     #[inline]
     pub fn result(&self) -> Result<Bytes, NoResult> {
-        self.results.last()
+        Ok(self.results.last()?)
     }
 
     /// Returns the [result](Self::result) of each record, in the order of their offsets.
     pub fn results(&self) -> impl Iterator<Item = Result<Bytes, NoResult>> + use<> {
         let mut results = self.results.clone();
-        (0..self.offsets.len()).map(move |_| results.take_first(1).last())
+        (0..self.offsets.len()).map(move |_| Ok(results.take_first(1).last()?))
     }
 
     /// The results in their encoded form.

@@ -1,6 +1,6 @@
 //! Client requests, which are the same in process and over the network.
 
-use crate::{Admin, Batch, Operation, ReadToken};
+use crate::{Admin, Batch, Operation, QueryBody, ReadToken};
 use bytes::Bytes;
 use core::ops::{Bound, RangeBounds};
 use core::time::Duration;
@@ -242,9 +242,8 @@ pub enum Read {
         consistency: ConsistencyLevel,
         /// How long the node may keep the query waiting, and for what.
         wait_policy: WaitPolicy,
-        /// The query, in the state machine's own encoding, of at most
-        /// [`RESULT_BYTES_MAX`](tidelog_types::limits::RESULT_BYTES_MAX) bytes.
-        query: Bytes,
+        /// The query.
+        query: QueryBody,
     },
     /// Export part of a partition's state from its leader. The response is the same as for a read, with
     /// [`tidelog_types::Import`] entries.

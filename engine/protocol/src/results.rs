@@ -1,7 +1,8 @@
 //! The results that a state machine has returned for the records of an append.
 //!
 //! They have one encoding, which a node's cache, its response and the caller's futures share. Each record has a
-//! little-endian `u16`, which is either the length of the result that follows or the complement of a [`NoResult`] code.
+//! little-endian `u16`, which is either the length of the result that follows or the complement of the code of a
+//! [`NoResultReason`].
 
 use bytes::{Bytes, BytesMut};
 use std::ops::Range;
@@ -12,44 +13,84 @@ const PREFIX_BYTES: usize = size_of::<u16>();
 pub(crate) const ENCODED_BYTES_MAX: usize = RESULTS_BYTES_MAX + RECORDS_MAX as usize * PREFIX_BYTES;
 
 const _: () =
-    assert!(RESULT_BYTES_MAX + NoResult::ALL.len() <= u16::MAX as usize, "no length looks like a code");
+    assert!(RESULT_BYTES_MAX + NoResultReason::ALL.len() <= u16::MAX as usize, "no length looks like a code");
 
-/// The reason why an appended record has no result. **The record is in the log**, and every replica applies it once.
+/// The error for an appended record whose result is not available. **The record is in the log**, and every replica of
+/// a state machine applies it once, so do not append it again.
+///
+/// The message gives the cause: the result exceeds 32 KiB, the node had no memory for it, or the leader has changed
+/// and no longer has it. If you need to know the effect of the record, query the state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum NoResult {
-    /// The partition has no state machine.
-    #[error("the record is in the log, but has no result: the partition has no state machine")]
-    NoStateMachine = 0,
-    /// The result is larger than 32 KiB.
-    #[error("the record was applied, but its result exceeds 32 KiB: fetch it in smaller parts with queries")]
-    TooLarge = 1,
-    /// The leader could not apply the record because it was deposed or its state machine has stopped. A retry in the
-    /// same session may return the result; a `Writer` has already tried that.
-    #[error("the record is in the log, but its leader could not apply it: query the state for its effect")]
-    NotApplied = 2,
-    /// The client's unread responses use up its share of the node's memory, in which case a retry in the same session
-    /// may return the result. Or the results from one call of the state machine exceed 32 MiB.
-    #[error(
-        "the record was applied, but the node had no memory for its result: reduce the number of records in flight"
-    )]
-    NoMemory = 3,
-    /// The request is a retry, and the leader no longer has the result. Each shard caches the newest 16 MiB of results
-    /// in memory. After a restart, the cache only holds the results of entries that the shard has applied again.
-    #[error(
-        "the record was applied earlier, and its result is no longer cached: query the state for its effect"
-    )]
-    Evicted = 4,
+#[error("{message}")]
+pub struct NoResult {
+    was_applied: bool,
+    message: &'static str,
 }
 
 impl NoResult {
+    /// Whether the leader has applied the record. If not, the partition has no state machine, or its state machine
+    /// applies the record later, before it answers a linearizable query.
+    pub const fn was_applied(&self) -> bool {
+        self.was_applied
+    }
+
+    /// Returns the error for a record that was applied, with this message.
+    #[doc(hidden)]
+    pub const fn of_applied(message: &'static str) -> NoResult {
+        NoResult { was_applied: true, message }
+    }
+}
+
+impl From<NoResultReason> for NoResult {
+    fn from(reason: NoResultReason) -> NoResult {
+        let unapplied = |message| NoResult { was_applied: false, message };
+        match reason {
+            NoResultReason::NoStateMachine => {
+                unapplied("the record is in the log, but has no result: the partition has no state machine")
+            }
+            NoResultReason::NotApplied => unapplied(
+                "the record is in the log, but its leader could not apply it: query the state for its effect",
+            ),
+            NoResultReason::TooLarge => NoResult::of_applied(
+                "the record was applied, but its result exceeds 32 KiB: fetch it in smaller parts with queries",
+            ),
+            NoResultReason::NoMemory => NoResult::of_applied(
+                "the record was applied, but the node had no memory for its result: reduce the number of records in flight",
+            ),
+            NoResultReason::Evicted => NoResult::of_applied(
+                "the record was applied earlier, and its result is no longer cached: query the state for its effect",
+            ),
+        }
+    }
+}
+
+/// The cause of a [`NoResult`], as the wire protocol and the writer distinguish it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub enum NoResultReason {
+    /// The partition has no state machine.
+    NoStateMachine = 0,
+    /// The result is larger than 32 KiB.
+    TooLarge = 1,
+    /// The leader could not apply the record because it was deposed or its state machine has stopped. A retry in the
+    /// same session may return the result; a `Writer` has already tried that.
+    NotApplied = 2,
+    /// The client's unread responses use up its share of the node's memory, in which case a retry in the same session
+    /// may return the result. Or the results from one call of the state machine exceed 32 MiB.
+    NoMemory = 3,
+    /// The request is a retry, and the leader no longer has the result. Each shard caches the newest 16 MiB of results
+    /// in memory. After a restart, the cache only holds the results of entries that the shard has applied again.
+    Evicted = 4,
+}
+
+impl NoResultReason {
     /// All variants, in the order of their wire codes.
-    pub(crate) const ALL: [NoResult; 5] = [
-        NoResult::NoStateMachine,
-        NoResult::TooLarge,
-        NoResult::NotApplied,
-        NoResult::NoMemory,
-        NoResult::Evicted,
+    pub(crate) const ALL: [NoResultReason; 5] = [
+        NoResultReason::NoStateMachine,
+        NoResultReason::TooLarge,
+        NoResultReason::NotApplied,
+        NoResultReason::NoMemory,
+        NoResultReason::Evicted,
     ];
 }
 
@@ -57,19 +98,18 @@ impl NoResult {
 ///
 /// # Examples
 /// ```
-/// use tidelog_protocol::{NoResult, RecordResults};
-/// let mut results = RecordResults::from_iter([Ok(&b"first"[..]), Err(NoResult::TooLarge)]);
-/// assert_eq!(results.take_first(1).last()?, "first");
-/// assert_eq!(results.last(), Err(NoResult::TooLarge));
-/// # Ok::<(), NoResult>(())
+/// use tidelog_protocol::{NoResultReason, RecordResults};
+/// let mut results = RecordResults::from_iter([Ok(&b"first"[..]), Err(NoResultReason::TooLarge)]);
+/// assert_eq!(results.take_first(1).last(), Ok("first".into()));
+/// assert_eq!(results.last(), Err(NoResultReason::TooLarge));
 /// ```
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct RecordResults(Result<Bytes, NoResult>);
+pub struct RecordResults(Result<Bytes, NoResultReason>);
 
 impl RecordResults {
     /// Returns the results of any number of records that have no result for this reason.
     #[inline]
-    pub const fn missing(reason: NoResult) -> RecordResults {
+    pub const fn missing(reason: NoResultReason) -> RecordResults {
         RecordResults(Err(reason))
     }
 
@@ -84,7 +124,7 @@ impl RecordResults {
     /// # Errors
     /// If the results are [missing](Self::missing).
     #[inline]
-    pub fn encoded(&self) -> Result<&[u8], NoResult> {
+    pub fn encoded(&self) -> Result<&[u8], NoResultReason> {
         self.0.as_deref().map_err(|reason| *reason)
     }
 
@@ -111,16 +151,16 @@ impl RecordResults {
     /// # Errors
     /// If that record has no result.
     #[inline]
-    pub fn last(&self) -> Result<Bytes, NoResult> {
+    pub fn last(&self) -> Result<Bytes, NoResultReason> {
         let encoded = self.0.as_ref().map_err(|reason| *reason)?;
         let (result, end) = walk(encoded).last().unwrap_or((Ok(0), 0));
         result.map(|len| encoded.slice(end - len..end))
     }
 }
 
-impl<'a> FromIterator<Result<&'a [u8], NoResult>> for RecordResults {
-    /// Encodes one result for each record. A result above 32 KiB becomes [`NoResult::TooLarge`].
-    fn from_iter<I: IntoIterator<Item = Result<&'a [u8], NoResult>>>(results: I) -> RecordResults {
+impl<'a> FromIterator<Result<&'a [u8], NoResultReason>> for RecordResults {
+    /// Encodes one result for each record. A result above 32 KiB becomes [`NoResultReason::TooLarge`].
+    fn from_iter<I: IntoIterator<Item = Result<&'a [u8], NoResultReason>>>(results: I) -> RecordResults {
         let mut encoded = Vec::new();
         results.into_iter().for_each(|result| encode(result, &mut encoded));
         RecordResults(Ok(encoded.into()))
@@ -142,8 +182,8 @@ pub struct ResultBuffer {
 }
 
 /// The results that have no bytes. A [`ResultBuffer`] stores them once, and records share them.
-const SHARED_RESULTS: [Result<&[u8], NoResult>; 3] =
-    [Ok(&[]), Err(NoResult::TooLarge), Err(NoResult::NoMemory)];
+const SHARED_RESULTS: [Result<&[u8], NoResultReason>; 3] =
+    [Ok(&[]), Err(NoResultReason::TooLarge), Err(NoResultReason::NoMemory)];
 /// The ranges of the `SHARED_RESULTS` in a buffer.
 const EMPTY: Range<u32> = 0..2;
 const TOO_LARGE: Range<u32> = 2..4;
@@ -168,7 +208,8 @@ impl ResultBuffer {
     }
 
     /// Sets the result of the record at `index`, if there is such a record. A result above 32 KiB becomes
-    /// [`NoResult::TooLarge`], and one that would take the buffer above 32 MiB becomes [`NoResult::NoMemory`].
+    /// [`NoResultReason::TooLarge`], and one that would take the buffer above 32 MiB becomes
+    /// [`NoResultReason::NoMemory`].
     #[inline]
     pub fn set(&mut self, index: usize, result: &[u8]) {
         let Some(range) = self.ranges.get_mut(index) else { return };
@@ -233,12 +274,12 @@ impl IndexedResults {
     }
 }
 
-/// Appends the encoding of a result. A result above 32 KiB becomes [`NoResult::TooLarge`].
+/// Appends the encoding of a result. A result above 32 KiB becomes [`NoResultReason::TooLarge`].
 #[inline]
-fn encode(result: Result<&[u8], NoResult>, encoded: &mut Vec<u8>) {
+fn encode(result: Result<&[u8], NoResultReason>, encoded: &mut Vec<u8>) {
     let (prefix, bytes) = match result {
         Ok(bytes) if bytes.len() <= RESULT_BYTES_MAX => (bytes.len() as u16, bytes),
-        Ok(_) => (!(NoResult::TooLarge as u16), &[][..]),
+        Ok(_) => (!(NoResultReason::TooLarge as u16), &[][..]),
         Err(reason) => (!(reason as u16), &[][..]),
     };
     encoded.extend_from_slice(&prefix.to_le_bytes());
@@ -246,7 +287,7 @@ fn encode(result: Result<&[u8], NoResult>, encoded: &mut Vec<u8>) {
 }
 
 /// The length of a result or the reason why it is missing, and the position after it.
-type ParsedResult = (Result<usize, NoResult>, usize);
+type ParsedResult = (Result<usize, NoResultReason>, usize);
 
 /// Parses the result at `start`. Returns `None` at the end of `encoded`, or if the result is invalid.
 #[inline]
@@ -254,7 +295,7 @@ fn parse(encoded: &[u8], start: usize) -> Option<ParsedResult> {
     let prefix = u16::from_le_bytes(*encoded.get(start..)?.first_chunk()?);
     let result = match usize::from(prefix) {
         len @ ..=RESULT_BYTES_MAX => Ok(len),
-        _ => Err(*NoResult::ALL.get(usize::from(!prefix))?),
+        _ => Err(*NoResultReason::ALL.get(usize::from(!prefix))?),
     };
     let end = start + PREFIX_BYTES + result.unwrap_or(0);
     (end <= encoded.len()).then_some((result, end))
@@ -276,7 +317,8 @@ mod tests {
     use super::*;
 
     const LONGEST: &[u8] = &[7; RESULT_BYTES_MAX];
-    const SAMPLE: [Result<&[u8], NoResult>; 4] = [Ok(b""), Err(NoResult::NoMemory), Ok(LONGEST), Ok(b"last")];
+    const SAMPLE: [Result<&[u8], NoResultReason>; 4] =
+        [Ok(b""), Err(NoResultReason::NoMemory), Ok(LONGEST), Ok(b"last")];
 
     #[test]
     fn each_record_gets_its_own_result_in_order_and_by_index() {
@@ -293,8 +335,8 @@ mod tests {
     fn buffer_encodes_results_by_index_in_whichever_order_they_were_set() {
         let mut buffer = ResultBuffer::default();
         let too_long = [7; RESULT_BYTES_MAX + 1];
-        let expected: [Result<&[u8], NoResult>; 5] =
-            [Ok(b"a"), Ok(b"bb"), Ok(b""), Err(NoResult::TooLarge), Ok(b"last")];
+        let expected: [Result<&[u8], NoResultReason>; 5] =
+            [Ok(b"a"), Ok(b"bb"), Ok(b""), Err(NoResultReason::TooLarge), Ok(b"last")];
         for order in [[0, 1, 3, 4], [4, 3, 1, 0], [1, 4, 0, 3]] {
             buffer.reset(expected.len());
             buffer.set(4, b"replaced");

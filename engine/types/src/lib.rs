@@ -27,6 +27,7 @@ mod position;
 mod possible_loss;
 mod principal;
 pub mod record;
+mod schema_tag;
 mod session_terms;
 mod slots;
 
@@ -49,5 +50,6 @@ pub use position::{Generation, Index, Lsn, Position, is_before_recovery};
 pub use possible_loss::PossibleLoss;
 pub use principal::{DirectoryKey, Principal, PrincipalId};
 pub use record::{Control, EntryMeta, RecordError, RecordHeader, RecordKind, SessionRef};
+pub use schema_tag::{SchemaMismatch, SchemaTag};
 pub use session_terms::{KeyKind, ProducerSequence, SessionTerms};
 pub use slots::PartitionSlots;

@@ -193,7 +193,7 @@ impl ClientRequest {
             partition,
             consistency,
             wait_policy,
-            query: query.into(),
+            query: query.into().into(),
         }))
     }
 

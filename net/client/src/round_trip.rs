@@ -71,7 +71,8 @@ mod tests {
         let wait_policy = WaitPolicy { until, ..WaitPolicy::default() };
         let partition = PartitionId::CORE;
         let consistency = ConsistencyLevel::default();
-        let read = Request::Read(Read::Query { partition, consistency, wait_policy, query: Bytes::new() });
+        let read =
+            Request::Read(Read::Query { partition, consistency, wait_policy, query: Bytes::new().into() });
         let mut page = Box::<Records>::default();
         page.records.resize(records, Bytes::new());
         round_trip.on_sent_while_idle(first);

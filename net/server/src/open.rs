@@ -64,7 +64,7 @@ impl Service for Forwarding {
         let mut options = ClientOptions::new(vec![local_address]);
         options.tls = self.tls.as_ref().map(|tls| Arc::clone(&tls.layer_factory));
         let connect = move || match Client::connect(options.clone()) {
-            Ok(client) => Ok(client.cluster()),
+            Ok(client) => Ok((client.cluster(), Box::new(client) as _)),
             Err(error) => {
                 Err(Error::Unavailable { reason: format!("this node cannot forward the request: {error}") })
             }

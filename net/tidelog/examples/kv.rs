@@ -1,48 +1,43 @@
 //! A replicated key-value store, in which each process is one node. The module `tidelog::tutorial` explains it.
 
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use std::io::{Cursor, Read};
-use tidelog::client::{Admin, Client, ClientOptions};
-use tidelog::state_machine::{self, Applied, Entry, Results, Snapshot};
-use tidelog::{Config, ConsistencyLevel, Engine, Error, LogOptions, Partition, StateMachine};
+use tidelog::typed::{InMemory, Postcard, Schema, TypedLog};
+use tidelog::{Config, ConsistencyLevel, Engine, LogOptions};
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
 
 const LOG: &str = "kv";
 
-/// The state. Each record of the log, and each line of a snapshot, is `key=value`.
-#[derive(Default)]
-struct Store(BTreeMap<String, String>);
+/// The state, of which every node has a copy.
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub(crate) struct Store(pub(crate) BTreeMap<String, String>);
 
-impl StateMachine for Store {
-    fn apply(&mut self, batch: &[Entry<'_>], results: &mut Results) -> state_machine::Result<()> {
-        for (offset, record) in batch.iter().flat_map(Entry::records_with_offsets) {
-            let line = str::from_utf8(record).ok().filter(|line| !line.contains('\n'));
-            match line.and_then(|line| line.split_once('=')) {
-                Some((key, value)) => drop(self.0.insert(key.into(), value.into())),
-                // An invalid command gets a result. Returning an error would stop every node at this entry.
-                None => results.set(offset, "a command must be one line of the form key=value"),
-            }
+#[derive(Serialize, Deserialize)]
+pub(crate) enum Command {
+    Put { key: String, value: String },
+    Delete { key: String },
+}
+
+impl Schema for Store {
+    const NAME: &str = "kv";
+    type Command = Command;
+    type Reply = bool; // whether the key existed
+    type Query = String;
+    type Answer = Option<String>;
+    type Codec = Postcard;
+}
+
+impl InMemory for Store {
+    fn apply(&mut self, command: Command) -> bool {
+        match command {
+            Command::Put { key, value } => self.0.insert(key, value).is_some(),
+            Command::Delete { key } => self.0.remove(&key).is_some(),
         }
-        Ok(())
     }
 
-    /// Responds with `=value`, or with nothing if the key is not set.
-    fn query(&self, key: &[u8]) -> state_machine::Result<Vec<u8>> {
-        let value = self.0.get(str::from_utf8(key)?);
-        Ok(value.map(|value| format!("={value}")).unwrap_or_default().into())
-    }
-
-    fn snapshot(&mut self) -> state_machine::Result<Snapshot> {
-        let lines: String = self.0.iter().map(|(key, value)| format!("{key}={value}\n")).collect();
-        Ok(Box::new(Cursor::new(lines)))
-    }
-
-    fn install(&mut self, _: Applied, snapshot: &mut dyn Read) -> state_machine::Result<()> {
-        let lines = std::io::read_to_string(snapshot)?;
-        let pairs = lines.split('\n').filter_map(|line| line.split_once('='));
-        self.0 = pairs.map(|(key, value)| (key.into(), value.into())).collect();
-        Ok(())
+    fn query(&self, key: String) -> Option<String> {
+        self.0.get(&key).cloned()
     }
 }
 
@@ -56,49 +51,37 @@ pub(crate) fn start(config: Config) -> Result<Engine> {
 pub(crate) fn replace(config: Config) -> Result<Engine> {
     let id = config.node.id;
     let address = config.advertised_address().ok_or("the node has no address")?;
-    let admin = Admin::new(connect(&config)?);
+    let admin = tidelog::client::Admin::new(connect(&config)?);
     // The node finds its peers through `cluster.nodes`, so it needs no further addresses.
     let engine = start(config.join([]))?;
     admin.replace(id, address).wait()?;
     Ok(engine)
 }
 
-fn connect(config: &Config) -> Result<Client> {
+fn connect(config: &Config) -> Result<tidelog::client::Client> {
     let addresses = config.cluster.nodes.iter().map(|node| node.addresses[0].clone());
-    Ok(Client::connect(ClientOptions::at(addresses.collect()))?)
+    Ok(tidelog::client::Client::connect(tidelog::client::ClientOptions::at(addresses.collect()))?)
 }
 
-/// Returns the only partition of the store's log, and creates the log on first use.
-pub(crate) fn open_store(config: &Config) -> Result<Partition> {
+/// Returns a handle to the store, and creates its log on first use.
+pub(crate) fn open_store(config: &Config) -> Result<TypedLog<Store>> {
     let cluster = connect(config)?.cluster(); // inside a node, use engine.cluster()
-    let log = match cluster.open_log(LOG).wait() {
-        Err(Error::NoSuchLog { .. }) => cluster.create_log(LOG, LogOptions::until_snapshotted()).wait()?,
-        log => log?,
-    };
-    Ok(log.partition(0))
+    Ok(cluster.create_log(LOG, LogOptions::until_snapshotted()).wait()?.typed())
 }
 
-/// Returns when the change is durable on a majority. The writer retries through a failover without duplicates.
-pub(crate) fn put(store: &Partition, key: &str, value: &str) -> Result<()> {
-    if key.contains('=') {
-        return Err("a key must not contain `=`".into());
-    }
-    let writer = store.writer().wait()?; // a long-running application keeps its writer
-    let appended = writer.send(format!("{key}={value}")).wait()?.wait()?;
-    writer.close().wait()?;
-    match appended.result() {
-        Ok(rejection) if !rejection.is_empty() => Err(String::from_utf8_lossy(&rejection).into()),
-        // After a failover the result may be missing, but the record is in the log in any case.
-        _ => Ok(()),
-    }
+/// Returns when the change is durable on a majority. It is retried through a failover, without duplicates.
+pub(crate) fn change(store: TypedLog<Store>, command: Command) -> Result<bool> {
+    let existed = store.partition(0).propose(&command).wait()?;
+    store.close().wait()?; // a long-running application keeps its handle instead
+    Ok(existed)
 }
 
-pub(crate) fn get(store: &Partition, key: &str) -> Result<Option<String>> {
-    let response = store.query(key.to_owned(), ConsistencyLevel::Linearizable).wait()?;
-    Ok(str::from_utf8(&response)?.strip_prefix('=').map(String::from))
+pub(crate) fn get(store: &TypedLog<Store>, key: &str) -> Result<Option<String>> {
+    Ok(store.partition(0).query(&key.into(), ConsistencyLevel::Linearizable).wait()?)
 }
 
 fn run(arguments: &[&str]) -> Result<()> {
+    let open = |file: &str| open_store(&Config::load(file)?);
     match *arguments {
         ["init", file] => tidelog::init(&Config::load(file)?)?,
         [command @ ("run" | "replace"), file] => {
@@ -108,11 +91,18 @@ fn run(arguments: &[&str]) -> Result<()> {
             println!("serving");
             engine.ended().wait()?;
         }
-        ["put", file, key, value] => put(&open_store(&Config::load(file)?)?, key, value)?,
-        ["get", file, key] => {
-            println!("{}", get(&open_store(&Config::load(file)?)?, key)?.ok_or("no such key")?)
+        ["put", file, key, value] => {
+            change(open(file)?, Command::Put { key: key.into(), value: value.into() })?;
         }
-        _ => return Err("usage: kv init|run|replace FILE, kv put FILE KEY VALUE, or kv get FILE KEY".into()),
+        ["delete", file, key] => {
+            change(open(file)?, Command::Delete { key: key.into() })?.then_some(()).ok_or("no such key")?;
+        }
+        ["get", file, key] => println!("{}", get(&open(file)?, key)?.ok_or("no such key")?),
+        _ => {
+            return Err(
+                "usage: kv init|run|replace FILE, kv get|delete FILE KEY, or kv put FILE KEY VALUE".into()
+            );
+        }
     }
     Ok(())
 }

@@ -22,50 +22,61 @@
 //! |---|---|
 //! | a single node | [`open`] with [`Config::single`] |
 //! | a node of a cluster | [`init`] once, and then [`open`] with [`Config::load`] or [`Config::builder`] |
-//! | either of these, with a [`StateMachine`] | [`open_with`] instead of [`open`] |
+//! | either of these, with a [state machine](typed) | [`open_with`] instead of [`open`] |
 //! | a remote client | [`connect`], or [`client::Client`] for TLS and administration |
 //!
 //! All of them lead to a [`Cluster`], which creates and opens logs. A [`Log`] has partitions, and a [`Partition`] numbers
-//! its records by [`Offset`], from 0 and without gaps. Only compaction by key leaves gaps later.
+//! its records by [`Offset`], from 0 and without gaps. Only compaction by key leaves gaps later. A [`LogWriter`] writes
+//! to all partitions of a log by key, and [`admin()`] adds and replaces nodes.
 //!
 //! Every call that can wait has two forms: block the thread with `.wait()`, or `.await` it on any executor.
 //!
 //! # A replicated state machine
-//! Every replica applies the records to its [`StateMachine`], and the sender gets the result. With
-//! [`LogOptions::until_snapshotted`], records are removed once snapshots cover them. [`state_machine`] describes the
-//! rules for state that is stored on disk.
+//! Every replica applies the same commands to its own copy of a state, and the sender gets the reply. With
+//! [`LogOptions::until_snapshotted`], commands are removed once snapshots cover them. The module [`typed`] also has a
+//! trait for a state on disk, and [`state_machine`] is the byte-level interface below it.
 //! ```
-//! use tidelog::{Config, ConsistencyLevel, LogOptions, state_machine::*};
+//! use serde::{Deserialize, Serialize};
+//! use tidelog::typed::{InMemory, Postcard, Schema};
+//! use tidelog::{Config, ConsistencyLevel, LogOptions};
 //!
-//! struct Count(u64);
+//! #[derive(Clone, Default, Serialize, Deserialize)]
+//! struct Guests(std::collections::BTreeSet<String>);
 //!
-//! impl StateMachine for Count {
-//!     fn apply(&mut self, batch: &[Entry], results: &mut Results) -> Result<()> {
-//!         for (offset, _) in batch.iter().flat_map(Entry::records_with_offsets) {
-//!             self.0 += 1;
-//!             results.set(offset, self.0.to_string());
+//! #[derive(Serialize, Deserialize)]
+//! enum Command {
+//!     Arrive(String),
+//!     Leave(String),
+//! }
+//!
+//! impl Schema for Guests {
+//!     const NAME: &str = "guests";
+//!     type Command = Command;
+//!     type Reply = bool; // whether the command changed anything
+//!     type Query = String;
+//!     type Answer = bool;
+//!     type Codec = Postcard;
+//! }
+//!
+//! impl InMemory for Guests {
+//!     fn apply(&mut self, command: Command) -> bool {
+//!         match command {
+//!             Command::Arrive(name) => self.0.insert(name),
+//!             Command::Leave(name) => self.0.remove(&name),
 //!         }
-//!         Ok(())
 //!     }
-//!     fn query(&self, _: &[u8]) -> Result<Vec<u8>> {
-//!         Ok(self.0.to_string().into())
-//!     }
-//!     fn snapshot(&mut self) -> Result<Snapshot> {
-//!         Ok(Box::new(std::io::Cursor::new(self.0.to_string())))
-//!     }
-//!     fn install(&mut self, _: Applied, snapshot: &mut dyn std::io::Read) -> Result<()> {
-//!         self.0 = std::io::read_to_string(snapshot)?.parse()?;
-//!         Ok(())
+//!     fn query(&self, name: String) -> bool {
+//!         self.0.contains(&name)
 //!     }
 //! }
 //!
 //! # let dir = tempfile::tempdir()?;
-//! let machines = tidelog::machines(|partition| (partition.log.as_str() == "visits").then_some(Count(0)));
+//! let machines = tidelog::machines(|partition| (partition.log.as_str() == "guests").then(Guests::default));
 //! let engine = tidelog::open_with(Config::single(dir.path()), machines).wait()?;
-//! let visits = engine.cluster().create_log("visits", LogOptions::until_snapshotted()).wait()?.partition(0);
-//! let appended = visits.writer().wait()?.send("Ada").wait()?.wait()?;
-//! assert_eq!(appended.result()?, "1");
-//! assert_eq!(visits.query("", ConsistencyLevel::Linearizable).wait()?, "1");
+//! let log = engine.cluster().create_log("guests", LogOptions::until_snapshotted()).wait()?;
+//! let guests = log.typed::<Guests>().partition(0);
+//! assert!(guests.propose(&Command::Arrive("Ada".into())).wait()?);
+//! assert!(guests.query(&"Ada".into(), ConsistencyLevel::Linearizable).wait()?);
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
@@ -147,6 +158,24 @@ pub use tidelog_client::connect;
 #[doc(inline)]
 pub use tidelog_node::*;
 
+/// Returns the administrative API of an embedded node's cluster, for example to add or replace a node.
+///
+/// The requests carry the node's own identity, so the application needs neither addresses nor an administrator's
+/// certificate. The node must be a member: with mTLS, a node that is waiting to join cannot admit itself.
+///
+/// # Errors
+/// If the node has no network.
+///
+/// # Examples
+/// ```no_run
+/// # let engine = tidelog::open(tidelog::Config::load("node.toml")?).wait()?;
+/// tidelog::admin(&engine)?.add(tidelog::NodeId(4), "db4:7101".parse()?).wait()?; // in async code, use .await
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+pub fn admin(engine: &Engine) -> Result<client::Admin, Error> {
+    engine.node_client().map(client::Admin::new)
+}
+
 /// The remote client: its options, the administration of a cluster, and the cluster's metadata store.
 ///
 /// [`connect`] is enough for an application that only uses logs. A [`Client`](client::Client) also changes the members
@@ -159,7 +188,7 @@ pub mod client {
     #[doc(inline)]
     pub use tidelog_client::{
         Admin, BackEnd, BackEndError, Client, ClientOptions, ConnectAttempt, ConnectError, ConnectStatus,
-        ConsistentCore, admin, coordination, permissions, placement, wire,
+        ConsistentCore, admin, coordination, permissions, placement,
     };
 }
 

@@ -1,21 +1,24 @@
 //! A tutorial: a replicated key-value store of three processes, with `/metrics`.
 //!
 //! The store survives `kill -9` of any one process and the loss of any one disk, and its log does not grow for ever. It
-//! needs only this crate with its default features. [The complete program](#the-complete-program) is at the end. Copy it
-//! to `src/main.rs` of a package named `kv`, or run it from Tidelog's repository with `cargo run -p tidelog --example kv`.
+//! needs only this crate with its default features, and `serde` with its feature `derive`.
+//! [The complete program](#the-complete-program) is at the end. Copy it to `src/main.rs` of a package named `kv`, or
+//! run it from Tidelog's repository with `cargo run -p tidelog --example kv`.
 //!
 //! # 1. The state machine
-//! Every node applies the same records in the same order to its own [`StateMachine`](crate::StateMachine), so all nodes
-//! reach the same state. The program's `Store` is a map in memory with four methods:
+//! Every node applies the same commands in the same order to its own copy of the state, so all nodes reach the same
+//! state. The program's `Store` is a map in memory. Its [`Schema`](crate::typed::Schema) declares the types of its
+//! commands, replies, queries and answers, and [`InMemory`](crate::typed::InMemory) adds two methods:
 //!
-//! - `apply` executes committed records. It must be deterministic, so it uses no clock and no randomness. An invalid
-//!   command gets an error text as its result, because an `Err` would stop every node at the same record.
-//! - `query` reads the state without writing to the log. A query and its response may each have up to 32 KiB.
-//! - `snapshot` serializes the state. The node stores the snapshot, and sends it to peers that are too far behind.
-//! - `install` replaces the state with a snapshot, at a restart or on a new node.
+//! - `apply` executes a committed command, and returns its reply. It must be deterministic, so it uses no clock and no
+//!   randomness. It must not panic, because that would stop every node at the same command.
+//! - `query` reads the state without writing to the log. A query and its answer may each have about 32 KiB.
+//!
+//! The store needs no code for snapshots, because the node serializes a clone of it with serde.
 //!
 //! [`open_with`](crate::open_with) takes a function that creates the state machine of each partition. Every node must
-//! run the same one. [`state_machine`](crate::state_machine) explains how to keep a large state on disk instead.
+//! run the same one. To keep a large state on disk, implement [`TypedStateMachine`](crate::typed::TypedStateMachine)
+//! instead of `InMemory`.
 //!
 //! # 2. The configuration
 //! Save this as `1.toml`. Copy it to `2.toml` and `3.toml`, and change `id`, `data_dir` and `admin.listen` (to ports
@@ -48,13 +51,14 @@
 //! [`Engine::cluster`](crate::Engine::cluster) returns the same handles, which forward a request to the leader if
 //! necessary.
 //!
-//! `put` uses a [`Writer`](crate::Writer), which makes appends idempotent and retries them through a failover, so the
-//! program has no retry code. `get` asks for a [linearizable](crate::ConsistencyLevel::Linearizable) query, which sees
-//! every write that was acknowledged before it.
+//! `put` and `delete` [propose](crate::typed::TypedPartition::propose) a command. The handle retries it through a
+//! failover without duplicating it, so the program has no retry code. `get` asks for a
+//! [linearizable](crate::ConsistencyLevel::Linearizable) query, which sees every write that was acknowledged before it.
 //!
-//! In rare cases an append succeeds but its [result is missing](crate::NoResult). `put` can ignore that. A command whose
-//! result matters, such as compare-and-set, should leave a trace in the state, such as its request id, that a query can
-//! look up.
+//! In rare cases a command takes effect but its [reply is missing](crate::Error::NoResult), or the handle gives up and
+//! the [outcome is unknown](crate::LogWriter#after-an-unknown-outcome). This program only prints the error. A command
+//! whose reply matters, such as compare-and-set, should leave a trace in the state, such as its request id, that a
+//! query can look up.
 //!
 //! # 5. Metrics and health probes
 //! ```sh
@@ -101,7 +105,8 @@
 //!
 //! Afterwards the node restarts with `kv run` like the others. The cluster rejects the old directory for good, so
 //! replace a node only when you know that its data is lost, and never automatically at startup. To add a fourth node,
-//! give it a new id and `node.listen`, and make the same two steps with [`Admin::add`](crate::client::Admin::add).
+//! give it a new id and `node.listen`, and make the same two steps with [`Admin::add`](crate::client::Admin::add). On a
+//! node that is already a member, [`admin`](crate::admin()) returns an `Admin` without a separate client.
 //!
 //! # The complete program
 //! ```no_run

@@ -15,7 +15,8 @@ use core::task::{Context, Poll, Waker};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::Wake;
 use std::thread::Thread;
-use tidelog::{Appended, Batch, Error, NoResult, Partition, Pending, Writer};
+use tidelog::internal::request::NoResultReason;
+use tidelog::{Appended, Batch, Error, Partition, Pending, Writer};
 
 /// Starts an append, given the record's tag and payload.
 type StartAppend = Box<dyn FnMut(u64, Bytes) -> Result<Pending<Appended>, Error>>;
@@ -120,8 +121,8 @@ impl HandleTarget {
         let outcome = match Pin::new(future).poll(&mut Context::from_waker(waker)) {
             Poll::Pending => return,
             Poll::Ready(Ok(appended)) => match appended.result() {
-                Ok(_) | Err(NoResult::NoStateMachine) => Outcome::Acked,
-                Err(_) => Outcome::Unknown,
+                Err(cause) if cause != NoResultReason::NoStateMachine.into() => Outcome::Unknown,
+                _ => Outcome::Acked,
             },
             Poll::Ready(Err(error)) => outcome_of(&error),
         };

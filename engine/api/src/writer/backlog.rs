@@ -43,6 +43,9 @@ pub(super) struct PackedSends {
     record_count: u32,
     /// For a conditional send, the position at which the log must end for the append to succeed.
     pub(super) expected_end: Option<OffsetAndEpoch>,
+    /// The version of a schema that the records need, if the partition had not accepted that version when they were
+    /// sent. Otherwise 0.
+    pub(super) new_version: u16,
     /// Whether a part of the pack has been split off, after which no send is added.
     is_split: bool,
     pub(super) sends: VecDeque<SendSize>,
@@ -55,18 +58,25 @@ pub(super) fn buffer_cost(payload_bytes: usize) -> usize {
     payload_bytes + SEND_OVERHEAD_BYTES
 }
 
-/// The size of the batch's records once they are framed. Only a batch of one record (`BatchHead::ONE`) still needs its
-/// length prefix.
-fn framed_len(batch: &Batch) -> usize {
-    if batch.head() == BatchHead::ONE { framed_bytes(batch.payload().len()) } else { batch.payload().len() }
+/// The head and the payload of a batch that need not exist yet.
+pub(super) type Records<'a> = (BatchHead, &'a [u8]);
+
+pub(super) fn records_of(batch: &Batch) -> Records<'_> {
+    (batch.head(), batch.payload())
+}
+
+/// The size of the records once they are framed. Only a batch of one record (`BatchHead::ONE`) still needs its length
+/// prefix.
+fn framed_len((head, payload): Records<'_>) -> usize {
+    if head == BatchHead::ONE { framed_bytes(payload.len()) } else { payload.len() }
 }
 
 #[inline]
-fn append_framed(buffer: &mut Vec<u8>, batch: &Batch) {
-    if batch.head() == BatchHead::ONE {
-        frame_record(buffer, batch.payload());
+fn append_framed(buffer: &mut Vec<u8>, (head, payload): Records<'_>) {
+    if head == BatchHead::ONE {
+        frame_record(buffer, payload);
     } else {
-        buffer.extend_from_slice(batch.payload());
+        buffer.extend_from_slice(payload);
     }
 }
 
@@ -128,13 +138,17 @@ impl PackedSends {
         }
     }
 
-    fn can_add(&self, batch: &Batch, bytes_max: usize) -> bool {
-        let bytes =
-            if self.framed_records.is_empty() { framed_len(&self.batch) } else { self.framed_records.len() };
+    fn can_add(&self, records: Records<'_>, new_version: u16, bytes_max: usize) -> bool {
+        let bytes = if self.framed_records.is_empty() {
+            framed_len(records_of(&self.batch))
+        } else {
+            self.framed_records.len()
+        };
         self.expected_end.is_none()
             && !self.is_split
-            && self.record_count + batch.head().count <= RECORDS_MAX
-            && bytes + framed_len(batch) <= bytes_max
+            && self.new_version == new_version
+            && self.record_count + records.0.count <= RECORDS_MAX
+            && bytes + framed_len(records) <= bytes_max
     }
 }
 
@@ -160,9 +174,12 @@ impl Backlog {
         &mut self,
         batch: Batch,
         expected_end: Option<OffsetAndEpoch>,
+        new_version: u16,
         entry_bytes_max: usize,
     ) {
-        if expected_end.is_none() && self.add_to_last(&batch, entry_bytes_max, Joining::Alone) {
+        if expected_end.is_none()
+            && self.add_to_last(records_of(&batch), new_version, entry_bytes_max, Joining::Alone)
+        {
             return;
         }
         let record_count = batch.head().count;
@@ -174,6 +191,7 @@ impl Backlog {
             framed_records,
             record_count,
             expected_end,
+            new_version,
             is_split: false,
             sends,
             buffer_cost,
@@ -182,18 +200,25 @@ impl Backlog {
 
     /// Merges an unconditional send into the last pack, if that stays within `entry_bytes_max`. Returns whether it has.
     #[inline]
-    pub(super) fn add_to_last(&mut self, batch: &Batch, entry_bytes_max: usize, joining: Joining) -> bool {
-        let Some(last_pack) = self.packs.back_mut().filter(|pack| pack.can_add(batch, entry_bytes_max))
+    pub(super) fn add_to_last(
+        &mut self,
+        records: Records<'_>,
+        new_version: u16,
+        entry_bytes_max: usize,
+        joining: Joining,
+    ) -> bool {
+        let Some(last_pack) =
+            self.packs.back_mut().filter(|pack| pack.can_add(records, new_version, entry_bytes_max))
         else {
             return false;
         };
         if last_pack.framed_records.is_empty() {
-            append_framed(&mut last_pack.framed_records, &last_pack.batch);
+            append_framed(&mut last_pack.framed_records, records_of(&last_pack.batch));
         }
-        append_framed(&mut last_pack.framed_records, batch);
-        last_pack.record_count += batch.head().count;
-        last_pack.buffer_cost += buffer_cost(batch.payload().len());
-        let records = batch.head().count;
+        append_framed(&mut last_pack.framed_records, records);
+        let (BatchHead { count: records, .. }, payload) = records;
+        last_pack.record_count += records;
+        last_pack.buffer_cost += buffer_cost(payload.len());
         match last_pack.sends.back_mut() {
             Some(group) if joining == Joining::LastGroup => group.records += records,
             _ => last_pack.sends.push_back(SendSize { records, is_group: joining == Joining::NewGroup }),

@@ -7,6 +7,7 @@
 //! A writer appends within a session, so the partition detects retries by their sequence numbers.
 
 mod backlog;
+mod log_writer;
 mod options;
 mod protocol;
 mod record_limit;
@@ -14,8 +15,9 @@ mod space;
 #[cfg(test)]
 mod tests;
 
-use self::backlog::Joining;
-use self::protocol::{SendOutcome, WriterProtocol};
+use self::backlog::{Joining, Records, records_of};
+use self::protocol::{SendOutcome, StaleSession, WriterProtocol};
+pub use log_writer::LogWriter;
 pub use options::WriterOptions;
 
 use crate::clock::Timer;
@@ -100,33 +102,19 @@ struct SharedWriter {
 
 impl Writer {
     pub(crate) fn open(partition: Partition, options: WriterOptions) -> Pending<Writer> {
-        let (responder, receiver) = channel();
-        let clock = partition.backend().clock();
-        let state = Mutex::new(DriverState {
-            protocol: WriterProtocol::new(
-                partition.id(),
-                SessionKey(clock.unique_id()),
-                options,
-                clock.now(),
-            ),
-            responses: ResponseQueue::default(),
-            waiters: VecDeque::new(),
-            open_responder: Some(responder),
-            close_responder: None,
-            space: SpaceQueue::default(),
-            timer: None,
-            keep_alive: None,
-        });
-        let driver = Arc::new_cyclic(|driver| {
-            let waker = Waker::from(Arc::new(DriverWaker(Weak::clone(driver))));
-            WriterDriver { partition, state, waker, is_notified: AtomicBool::new(false) }
-        });
+        let (driver, opened) = WriterDriver::new(partition, options, None);
         // Run the driver once, so that it sends the request that opens the session.
         driver.waker.wake_by_ref();
-        let opened = Pending::new(receiver, |_| Ok(()));
-        Pending::from_future(async move {
-            opened.await.map(|()| Writer { shared: Arc::new(SharedWriter { driver }) })
-        })
+        Pending::from_future(async move { opened.await.map(|()| Writer::with_driver(driver)) })
+    }
+
+    /// Returns a writer that opens its session with its first send, after it has closed `stale_session`.
+    fn unopened(partition: Partition, options: WriterOptions, stale_session: Option<StaleSession>) -> Writer {
+        Writer::with_driver(WriterDriver::new(partition, options, stale_session).0)
+    }
+
+    fn with_driver(driver: Arc<WriterDriver>) -> Writer {
+        Writer { shared: Arc::new(SharedWriter { driver }) }
     }
 
     /// Sends one record, or a [`Batch`]. The returned future waits for space in the writer's buffer (backpressure). It
@@ -163,6 +151,39 @@ impl Writer {
         }
         self.driver().unlock(state);
         Err(Error::Full)
+    }
+
+    /// Like [`Self::try_send`], for records that need this `version` of a schema. `to_batch` is called only if they
+    /// cannot be copied into an entry with others. Returns `None` if the writer has terminated.
+    #[inline]
+    fn offer(
+        &self,
+        records: Records<'_>,
+        version: u16,
+        to_batch: impl FnOnce() -> Batch,
+    ) -> Option<Result<Pending<Appended>, Error>> {
+        let driver = self.driver();
+        let mut state = driver.lock();
+        let outcome = if state.protocol.failure().is_some() {
+            None
+        } else if !state.space.admits(&state.protocol, records.1.len()) {
+            Some(Err(Error::Full))
+        } else if let Some(packed) = state.try_pack(records, version) {
+            Some(Ok(packed))
+        } else {
+            return Some(driver.send_unpacked(state, to_batch(), None, version));
+        };
+        driver.unlock(state);
+        outcome
+    }
+
+    /// See [`WriterProtocol::unclosed_session`].
+    fn unclosed_session(&self) -> Option<StaleSession> {
+        self.driver().with_state(|state, _| state.protocol.unclosed_session())
+    }
+
+    fn is_clone_of(&self, other: &Writer) -> bool {
+        Arc::ptr_eq(&self.shared, &other.shared)
     }
 
     /// Waits until every earlier send, through any clone, is durable on a quorum. Fails if any of them has failed.
@@ -359,6 +380,38 @@ impl Wake for DriverWaker {
 }
 
 impl WriterDriver {
+    /// Creates a driver that has not run yet. Also returns a future that completes when the writer is open.
+    fn new(
+        partition: Partition,
+        options: WriterOptions,
+        stale_session: Option<StaleSession>,
+    ) -> (Arc<WriterDriver>, Pending<()>) {
+        let (responder, receiver) = channel();
+        let clock = partition.backend().clock();
+        let state = Mutex::new(DriverState {
+            protocol: WriterProtocol::new(
+                partition.id(),
+                SessionKey(clock.unique_id()),
+                options,
+                clock.now(),
+            )
+            .succeeding(stale_session),
+            responses: ResponseQueue::default(),
+            waiters: VecDeque::new(),
+            open_responder: Some(responder),
+            close_responder: None,
+            space: SpaceQueue::default(),
+            timer: None,
+            keep_alive: None,
+        });
+        let driver = Arc::new_cyclic(|driver| {
+            let waker = Waker::from(Arc::new(DriverWaker(Weak::clone(driver))));
+            // The driver starts as notified, so that its first run registers the waker for responses.
+            WriterDriver { partition, state, waker, is_notified: AtomicBool::new(true) }
+        });
+        (driver, Pending::new(receiver, |_| Ok(())))
+    }
+
     /// Calls `f` with the locked state, and then sends the requests that are due.
     fn with_state<T>(self: &Arc<Self>, f: impl FnOnce(&mut DriverState, Monotonic) -> T) -> T {
         self.with_locked(self.lock(), f)
@@ -400,13 +453,23 @@ impl WriterDriver {
         expected_end: Option<OffsetAndEpoch>,
     ) -> Result<Pending<Appended>, Error> {
         if expected_end.is_none()
-            && let Some(outcome) = state.try_pack(&batch)
+            && let Some(outcome) = state.try_pack(records_of(&batch), 0)
         {
             self.unlock(state);
             return Ok(outcome);
         }
+        self.send_unpacked(state, batch, expected_end, 0)
+    }
+
+    fn send_unpacked(
+        self: &Arc<Self>,
+        state: MutexGuard<'_, DriverState>,
+        batch: Batch,
+        expected_end: Option<OffsetAndEpoch>,
+        version: u16,
+    ) -> Result<Pending<Appended>, Error> {
         self.with_locked(state, |state, now| {
-            state.protocol.send(batch, expected_end, now).map(|()| state.await_outcome())
+            state.protocol.send(batch, expected_end, version, now).map(|()| state.await_outcome())
         })
     }
 
@@ -448,10 +511,14 @@ impl WriterDriver {
 impl DriverState {
     /// See [`WriterProtocol::try_pack`].
     #[inline]
-    fn try_pack(&mut self, batch: &Batch) -> Option<Pending<Appended>> {
+    fn try_pack(&mut self, records: Records<'_>, version: u16) -> Option<Pending<Appended>> {
         // If the backlog is not empty, the newest send is in its last entry.
         let has_group = matches!(self.waiters.back(), Some(WriterWaiter::Group(_)));
-        if !self.protocol.try_pack(batch, if has_group { Joining::LastGroup } else { Joining::NewGroup }) {
+        if !self.protocol.try_pack(
+            records,
+            version,
+            if has_group { Joining::LastGroup } else { Joining::NewGroup },
+        ) {
             return None;
         }
         if !has_group {

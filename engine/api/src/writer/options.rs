@@ -61,6 +61,10 @@ impl WriterOptions {
         WriterOptions { mode: WriterMode::Exclusive { token: Some(token) }, ..WriterOptions::shared() }
     }
 
+    pub(super) fn is_shared(&self) -> bool {
+        self.mode == WriterMode::Shared
+    }
+
     /// Sets the time without progress after which the writer gives up. The default is 30 s.
     pub const fn timeout(self, timeout: Duration) -> WriterOptions {
         WriterOptions { timeout, ..self }

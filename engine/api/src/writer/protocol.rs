@@ -10,11 +10,15 @@
 //! After a failure, the writer waits for the responses to all requests in flight, backs off, and resends the
 //! unacknowledged entries in order. It acts on a permanent rejection only when all earlier entries are acknowledged.
 //!
+//! A partition rejects a typed command until all its replicas run the command's version. So that this does not
+//! terminate the writer, commands of a version that has not been accepted yet get an entry of their own, and nothing is
+//! sent after that entry until it has its outcome.
+//!
 //! A state machine returns one result for each record with the acknowledgement, and [`RecordLimit`] adapts the entries
 //! to it. A writer switches to a session with a wider window if the round trip to the leader is so long that a window
 //! of full entries does not use the available bandwidth.
 
-use super::backlog::{Backlog, Joining, PackedSends, buffer_cost};
+use super::backlog::{Backlog, Joining, PackedSends, Records, buffer_cost};
 use super::options::{WriterMode, WriterOptions};
 use super::record_limit::RecordLimit;
 use crate::Error;
@@ -22,7 +26,7 @@ use crate::window::{Departure, Window};
 use std::collections::VecDeque;
 use std::time::Duration;
 use tidelog_protocol::{
-    Appended, Batch, InvalidReason, NoResult, Operation, Outcome, Reply, Request, RequestError, Write,
+    Appended, Batch, InvalidReason, NoResultReason, Operation, Outcome, Reply, Request, RequestError, Write,
 };
 use tidelog_types::limits::PAYLOAD_BYTES_MAX;
 use tidelog_types::{
@@ -38,8 +42,13 @@ const BACKOFF_MAX: Duration = Duration::from_millis(200);
 const OPEN_TAG: u64 = 0;
 /// The tag of the request that closes the session.
 const CLOSE_TAG: u64 = u64::MAX;
+/// The tag of the request that closes the session of this writer's predecessor.
+const CLOSE_STALE_TAG: u64 = u64::MAX - 1;
 /// The maximum number of times that an acknowledged entry is resent only to fetch its result.
 const RESULT_RETRIES_MAX: u32 = 16;
+
+/// A session of a terminated writer, with the key that closes it.
+pub(super) type StaleSession = (SessionKey, SessionId);
 
 /// The outcome of a send. A group of sends that was divided among entries has one for each entry.
 #[derive(Debug)]
@@ -57,6 +66,11 @@ pub(super) struct WriterProtocol {
     /// Identifies the request that opens the session, so that a retry of that request finds the same session.
     session_key: SessionKey,
     session: Option<SessionId>,
+    /// The session of this writer's predecessor, until it is closed. No session is opened before that, so that no
+    /// delayed append of the predecessor can follow this writer's records.
+    stale_session: Option<StaleSession>,
+    /// The highest version of a typed command that the partition has accepted. The first version needs no upgrade.
+    accepted_version: u16,
     /// The most entries that may be in flight in the session, which the writer declares when it opens the session.
     session_entries: usize,
     /// Whether the network path has room for more full entries than `options.entries_in_flight`, and some are waiting.
@@ -150,7 +164,7 @@ impl RetryTimer {
 
 /// Whether an acknowledgement has no results, for a reason that may pass.
 fn may_get_results(ack: &Appended) -> bool {
-    matches!(ack.record_results().encoded(), Err(NoResult::NotApplied | NoResult::NoMemory))
+    matches!(ack.record_results().encoded(), Err(NoResultReason::NotApplied | NoResultReason::NoMemory))
 }
 
 impl InFlightEntry {
@@ -204,6 +218,8 @@ impl WriterProtocol {
             options,
             session_key,
             session: None,
+            stale_session: None,
+            accepted_version: 1,
             session_entries: options.entries_in_flight,
             has_long_path: false,
             window: Window::default(),
@@ -223,6 +239,16 @@ impl WriterProtocol {
             failure: None,
             is_close_requested: false,
         }
+    }
+
+    /// Makes a new writer close this session before it opens its own.
+    pub(super) fn succeeding(self, stale_session: Option<StaleSession>) -> WriterProtocol {
+        WriterProtocol { stale_session, ..self }
+    }
+
+    /// The session in which delayed appends of this writer, or of its predecessors, could still succeed.
+    pub(super) fn unclosed_session(&self) -> Option<StaleSession> {
+        self.stale_session.or(self.session.map(|session| (self.session_key, session)))
     }
 
     /// Whether the writer has started: the request that acquires the partition, or opens the first session, is
@@ -259,18 +285,25 @@ impl WriterProtocol {
     /// Accepts a single record if it can join the entry at the end of the backlog. Unlike [`Self::send`], this changes
     /// neither [`Self::next_request`] nor [`Self::deadline`]. The caller has checked [`Self::has_space`].
     #[inline]
-    pub(super) fn try_pack(&mut self, batch: &Batch, joining: Joining) -> bool {
+    pub(super) fn try_pack(&mut self, records: Records<'_>, version: u16, joining: Joining) -> bool {
+        let (head, payload) = records;
         // A terminated writer has no backlog.
-        let is_packed = batch.head() == BatchHead::ONE
-            && self.backlog.add_to_last(batch, self.options.entry_bytes, joining);
+        let is_packed = head == BatchHead::ONE
+            && self.backlog.add_to_last(records, self.if_new(version), self.options.entry_bytes, joining);
         if is_packed {
-            self.buffered_bytes += buffer_cost(batch.payload().len());
+            self.buffered_bytes += buffer_cost(payload.len());
         }
         is_packed
     }
 
+    /// Returns the version of a typed command if the partition has not accepted that version yet, and otherwise 0.
+    #[inline]
+    fn if_new(&self, version: u16) -> u16 {
+        if version > self.accepted_version { version } else { 0 }
+    }
+
     /// Accepts a send. [`Self::next_outcome`] returns its outcome. With `expected_end`, the append succeeds only if the
-    /// log ends at that position.
+    /// log ends at that position. `version` is that of a typed command, or 0.
     ///
     /// # Errors
     /// If the batch is invalid, the buffer is full, or the writer has terminated. The batch is not sent.
@@ -278,6 +311,7 @@ impl WriterProtocol {
         &mut self,
         batch: Batch,
         expected_end: Option<OffsetAndEpoch>,
+        version: u16,
         now: Monotonic,
     ) -> Result<(), Error> {
         let bytes = batch.payload().len();
@@ -298,7 +332,7 @@ impl WriterProtocol {
             self.retry.last_progress = now;
         }
         self.buffered_bytes += buffer_cost(bytes);
-        self.backlog.push(batch, expected_end, self.options.entry_bytes);
+        self.backlog.push(batch, expected_end, self.if_new(version), self.options.entry_bytes);
         Ok(())
     }
 
@@ -348,6 +382,9 @@ impl WriterProtocol {
             }
             Some(session) => self.next_append(session, now)?,
             None if self.requests_in_flight > 0 => return None,
+            None if let Some((key, session)) = self.stale_session => {
+                (CLOSE_STALE_TAG, Request::operate(self.partition, Operation::CloseSession { key, session }))
+            }
             None => (OPEN_TAG, self.open_request()),
         };
         self.requests_in_flight += 1;
@@ -362,6 +399,13 @@ impl WriterProtocol {
         }
         if tag == OPEN_TAG {
             return self.on_open_response(response, now);
+        }
+        if tag == CLOSE_STALE_TAG {
+            return match response {
+                Ok(_) => self.stale_session = None,
+                Err(error) if error.is_retryable() => self.retry.on_failure(error, now),
+                Err(error) => self.fail(error),
+            };
         }
         let index = usize::try_from(tag - self.first_sequence)
             .expect("the number of unacknowledged entries is small");
@@ -428,6 +472,7 @@ impl WriterProtocol {
                 && self.has_full_entry()
                 && self.unacked_bytes < self.window.target();
         fits_window
+            && self.unacked.back().is_none_or(|last| self.if_new(last.pack.new_version) == 0)
             && self.unacked_bytes < self.window.limit()
             && self.record_limit.allows_entry(self.unacked.iter().map(|entry| entry.pack.batch().len()).sum())
             && !self.needs_wider_window()
@@ -560,6 +605,19 @@ impl WriterProtocol {
             return;
         }
         let error = error.clone();
+        let is_too_new = matches!(
+            error.rejection(),
+            Some(RequestError::Invalid { reason: InvalidReason::NewerVersion, .. })
+        );
+        if is_too_new
+            && self.unacked.len() == 1
+            && let Some(entry) = self.unacked.pop_front_if(|entry| !entry.in_doubt)
+        {
+            // Every attempt was rejected, so the next entry can take this one's sequence number.
+            self.unacked_bytes -= entry.pack.buffer_cost;
+            self.retry = RetryTimer::new(now);
+            return self.report_outcome(&entry.pack, Err(error));
+        }
         if error != RequestError::SessionExpired || self.unacked.iter().any(InFlightEntry::may_be_in_log) {
             return self.fail(error);
         }
@@ -577,6 +635,7 @@ impl WriterProtocol {
             return false;
         };
         self.unacked_bytes -= pack.buffer_cost;
+        self.accepted_version = self.accepted_version.max(pack.new_version);
         (self.end, self.recovery_epoch, self.first_sequence) =
             (Some(appended.end()), appended.end().recovery_epoch, self.first_sequence + 1);
         self.report_outcome(&pack, Ok(appended));
@@ -600,8 +659,9 @@ impl WriterProtocol {
     }
 
     fn fail_with_timeout(&mut self) {
-        let last_error =
-            self.retry.last_error.as_ref().map_or_else(|| "no response".into(), Error::to_string);
+        // The advice in the message of an unknown outcome is for a caller that numbers its own appends.
+        let last_error = self.retry.last_error.as_ref().filter(|error| error.outcome() != Outcome::Unknown);
+        let last_error = last_error.map_or_else(|| "no response".into(), Error::to_string);
         let message = format!(
             "the writer timed out after making no progress for {:?}: {last_error}",
             self.options.timeout
@@ -628,7 +688,7 @@ impl WriterProtocol {
         }
         while self.pop_first_if_appended() {}
         let reason = format!(
-            "the writer has stopped ({error}). The batch may or may not be in the log, so read the log before you resend it"
+            "the writer has given up ({error}). The batch may or may not be in the log, so do not resend it blindly"
         );
         let unknown = Error::Unknown { reason };
         let not_done = not_appended(&error);

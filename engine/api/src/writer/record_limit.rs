@@ -5,7 +5,7 @@
 //! it starts with one send in each entry and learns from the acknowledgements, like TCP's slow start.
 
 use std::time::Duration;
-use tidelog_protocol::{NoResult, RecordResults};
+use tidelog_protocol::{NoResultReason, RecordResults};
 
 /// The result bytes that the entries in flight are expected to return. A node has limited memory for results that it
 /// has not sent yet.
@@ -51,11 +51,11 @@ impl RecordLimit {
         latency: Duration,
     ) {
         match results.encoded() {
-            Err(NoResult::NoStateMachine) => {
+            Err(NoResultReason::NoStateMachine) => {
                 *self = RecordLimit { timely_records: u32::MAX, ..RecordLimit::new() }
             }
             // The results may have grown too large for an entry, and only smaller entries can reveal their size.
-            Err(NoResult::NoMemory | NoResult::Evicted) => self.timely_records = 1,
+            Err(NoResultReason::NoMemory | NoResultReason::Evicted) => self.timely_records = 1,
             Err(_) => {}
             Ok(encoded) => {
                 // A state machine may have been added to the partition.
@@ -112,7 +112,11 @@ mod tests {
     fn entries_start_small_again_after_their_results_did_not_fit() {
         let limit = &mut RecordLimit::new();
         let records = settle(limit, 8, Duration::ZERO);
-        limit.record_acknowledgement(records, &RecordResults::missing(NoResult::NoMemory), Duration::ZERO);
+        limit.record_acknowledgement(
+            records,
+            &RecordResults::missing(NoResultReason::NoMemory),
+            Duration::ZERO,
+        );
         assert_eq!(limit.per_entry(), 1);
         assert_eq!(settle(limit, 8190, Duration::ZERO), 4);
     }
@@ -120,7 +124,11 @@ mod tests {
     #[test]
     fn partition_without_state_machine_has_no_limit() {
         let mut limit = RecordLimit::new();
-        limit.record_acknowledgement(1, &RecordResults::missing(NoResult::NoStateMachine), Duration::MAX);
+        limit.record_acknowledgement(
+            1,
+            &RecordResults::missing(NoResultReason::NoStateMachine),
+            Duration::MAX,
+        );
         assert!(limit.per_entry() == u32::MAX && limit.allows_entry(1 << 30));
     }
 }

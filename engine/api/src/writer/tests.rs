@@ -3,14 +3,14 @@
 //! The writer appends within a session, so sequence numbers let the partition detect retries and gaps. An exclusive
 //! writer also *acquires* the partition, which raises the fencing token.
 
-use super::{Joining, SendOutcome, WriterOptions, WriterProtocol};
+use super::{Joining, SendOutcome, WriterOptions, WriterProtocol, records_of};
 use crate::Error;
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tidelog_protocol::{
-    Appended, Batch, NoResult, Operation, Outcome, RecordResults, Reply, Request, RequestError, Response,
-    Write, WriterAcquired,
+    Appended, Batch, InvalidReason, NoResultReason, Operation, Outcome, RecordResults, Reply, Request,
+    RequestError, Response, Write, WriterAcquired,
 };
 use tidelog_types::{
     Fence, Generation, Index, Monotonic, Offset, Offsets, PartitionId, Position, Sequence, SessionId,
@@ -47,7 +47,7 @@ impl PartitionModel {
 
     fn results(&self, batch: &Batch) -> RecordResults {
         let Some(result_bytes) = self.result_bytes else {
-            return RecordResults::missing(NoResult::NoStateMachine);
+            return RecordResults::missing(NoResultReason::NoStateMachine);
         };
         let padded = |record: &[u8]| [record, &vec![0; result_bytes.saturating_sub(record.len())]].concat();
         Vec::from_iter(batch.records().map(padded)).iter().map(|result| Ok(&result[..])).collect()
@@ -182,10 +182,10 @@ impl World {
             Batch::from_iter((0..record_count).map(|record| format!("{}.{record}", self.sent_batches.len())));
         let joining = if self.has_group { Joining::LastGroup } else { Joining::NewGroup };
         let may_join = expected_end.is_none() && self.writer.has_space(0, batch.payload().len());
-        if may_join && self.writer.try_pack(&batch, joining) {
+        if may_join && self.writer.try_pack(records_of(&batch), 0, joining) {
             self.has_group = true;
         } else {
-            self.writer.send(batch.clone(), expected_end.map(|end| Offset(end).into()), self.now)?;
+            self.writer.send(batch.clone(), expected_end.map(|end| Offset(end).into()), 0, self.now)?;
             self.has_group = false;
         }
         self.sent_batches.push(batch);
@@ -507,7 +507,7 @@ fn saturate(world: &mut World, round_trip_ms: u64, bytes_per_second: u64) -> (u1
     // The requests in transit, each with the times of its send and of its response.
     let mut in_transit = std::collections::VecDeque::new();
     while world.outcomes.len() < RECORDS {
-        while sent_records < RECORDS && world.writer.send(record.clone().into(), None, world.now).is_ok() {
+        while sent_records < RECORDS && world.writer.send(record.clone().into(), None, 0, world.now).is_ok() {
             world.sent_batches.push(record.clone().into());
             sent_records += 1;
         }
@@ -556,4 +556,38 @@ fn writer_on_narrow_link_keeps_its_queue_short() {
     // Eight full entries would take 8 s, which is more than a client's timeout.
     let (percent, latency_max) = saturate(&mut World::open(WriterOptions::shared()), 20, 256 << 10);
     assert!(percent >= 90 && latency_max < Duration::from_millis(2500), "{percent}%, {latency_max:?}");
+}
+
+#[test]
+fn successor_closes_the_stale_session_so_that_a_delayed_append_cannot_follow_its_own() {
+    let mut world = World::open(WriterOptions::shared());
+    world.send(1, None).unwrap();
+    let (_, delayed_append) = world.requests.remove(0);
+    world.advance_to_deadline();
+    assert_eq!(world.outcome_kinds(), [Outcome::Unknown]);
+
+    let successor = WriterProtocol::new(PartitionId(0), SessionKey(8), WriterOptions::shared(), world.now);
+    world.writer = successor.succeeding(world.writer.unclosed_session());
+    world.send(1, None).unwrap();
+    world.fail_request(0, RequestError::busy(Duration::ZERO));
+    world.drain();
+    assert_eq!(world.outcome_kinds(), [Outcome::Unknown, Outcome::Done]);
+    assert_eq!(world.model.admit(&delayed_append), Err(RequestError::SessionExpired));
+}
+
+#[test]
+fn rejection_of_a_new_version_fails_only_its_own_commands() {
+    let mut world = World::open(WriterOptions::shared());
+    for (record, version) in [("old", 1), ("new", 2), ("old again", 1)] {
+        world.writer.send(record.into(), None, version, world.now).unwrap();
+        world.sent_batches.push(record.into());
+        world.poll_writer();
+    }
+    world.deliver_request(0);
+    world.deliver_response(0);
+    assert_eq!(world.requests.len(), 1, "nothing is sent after the new command");
+    world.fail_request(0, RequestError::invalid(InvalidReason::NewerVersion, "a node is outdated"));
+    world.drain();
+    assert_eq!(world.outcome_kinds(), [Outcome::Done, Outcome::NotDone, Outcome::Done]);
+    assert_eq!(world.model.records, ["old", "old again"]);
 }

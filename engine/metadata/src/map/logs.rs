@@ -143,6 +143,17 @@ impl PartitionMap {
         Ok(log)
     }
 
+    /// Returns the rejection for a change that adds partitions to a log with a state machine. Some keys would then map
+    /// to the new, empty states. The retention setting counts too, because replicas report their state machines only
+    /// after a moment.
+    pub(super) fn stranded_state_rejection(&self, id: LogId, spec: LogSpec) -> Option<LogRejection> {
+        let log = self.catalog.get(id).filter(|log| log.state != LogState::Deleting)?;
+        let has_state = |id| self.entry(id).is_some_and(|entry| entry.state_machines.has_state_machine);
+        let strands_state = spec.partitions > log.partitions.len()
+            && (log.settings.until_snapshotted || log.partitions.iter().any(has_state));
+        strands_state.then(|| LogRejection::HasStateMachine { name: log.name.clone() })
+    }
+
     /// Replaces a log's settings and Kafka properties. A retry finds that both already match, and changes nothing.
     pub(super) fn alter_topic(
         &mut self,

@@ -631,7 +631,7 @@ fn move_to_full_disk_yields_to_drain() {
 fn state_copy_replaces_log_only_voter_but_not_vice_versa() {
     use crate::StateMachineReport::{LogOnly, Running};
     let mut cluster = Cluster::new(3, 4, 3);
-    for (node, report) in [(1, Running), (3, LogOnly)] {
+    for (node, report) in [(1, Running(None)), (3, LogOnly)] {
         let reports = (0..4).map(|id| (PartitionId(id), report)).collect();
         cluster.map.apply(Command::ReportStateMachines { node: NodeId(node), reports });
     }

@@ -24,13 +24,13 @@ use crate::mailbox::shared_view::SharedView;
 use crate::mailbox::watermarks::Watch;
 use crate::model::partition_name::PartitionName;
 use crate::model::state_machine::StateMachine;
-use crate::request::{Metrics, NodeStatus, Read, Reply, Request, ShardReport};
+use crate::request::{InvalidReason, Metrics, NodeStatus, Read, Reply, Request, RequestError, ShardReport};
 use crate::runtime::OpenedNode;
 use crate::shard::MachineFactory;
 use std::sync::Arc;
 use tidelog_api::backend::{Clock, SendOptions, send};
 use tidelog_api::writes::RequestQueue;
-use tidelog_api::{Cluster, Partition, Pending};
+use tidelog_api::{Cluster, Error, Partition, Pending};
 use tidelog_io::Waker;
 use tidelog_types::{Monotonic, PartitionId};
 
@@ -69,6 +69,17 @@ impl Engine {
     #[doc(hidden)]
     pub fn forward_through(&self, connect: Connect, started_alone: bool) {
         drop(self.shared.inboxes.first().lifecycle().forwarder.set(Forwarder::new(connect, started_alone)));
+    }
+
+    /// Returns the client that [`Self::forward_through`] has provided, which has the node's own identity.
+    #[doc(hidden)]
+    pub fn node_client<C: Clone + 'static>(&self) -> Result<C, Error> {
+        let forwarder = self.shared.inboxes.first().lifecycle().forwarder.get();
+        let client = forwarder.map(Forwarder::connected_client).transpose()?;
+        client.and_then(|(_, client)| client.downcast_ref().cloned()).ok_or_else(|| {
+            let reason = "this node has no network, so it has no cluster to administer: set node.listen";
+            RequestError::invalid(InvalidReason::NotPermitted, reason).into()
+        })
     }
 
     /// Returns the information that was gathered when the node was opened. The call does not wait.
@@ -172,7 +183,7 @@ impl Engine {
         let backend = EmbeddedBackend::new(&self.shared, PartitionId::CORE, may_forward);
         send(&*backend, request, &SendOptions::default(), |reply| match reply {
             Reply::Status(status) => Ok(*status),
-            _ => Err(tidelog_api::Error::unexpected_reply()),
+            _ => Err(Error::unexpected_reply()),
         })
         .read_only()
     }
@@ -307,6 +318,17 @@ impl Handles {
             .lock()
             .map(|catalog| catalog.clone())
             .unwrap_or_default()
+    }
+
+    /// Returns an engine for the node, whose handles use this clock. It does not keep the node open.
+    pub fn engine(&self, clock: Clock, opened: OpenedNode) -> Engine {
+        let shared = BackendState::new(self.shared.inboxes.clone(), clock);
+        Engine { shared, opened: Arc::new(opened), _owner: None }
+    }
+
+    /// Tells the node's engines that the caller has stopped driving it.
+    pub fn report_exit(&self, outcome: Result<(), crate::EngineError>) {
+        self.shared.inboxes.first().lifecycle().finish(outcome);
     }
 
     /// As [`Engine::cluster`]. Nothing is forwarded.

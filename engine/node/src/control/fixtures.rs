@@ -185,6 +185,9 @@ impl ReplicaView for FakeReplica {
     fn has_stopped_state_machine(&self, node: NodeId, _: Clock) -> bool {
         self.stopped_state_machines.contains(&node)
     }
+    fn schema(&self) -> Option<tidelog_types::SchemaTag> {
+        None
+    }
     fn has_state_machine(&self) -> bool {
         false
     }

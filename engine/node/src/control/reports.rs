@@ -112,9 +112,9 @@ impl StateMachineReporter {
         self.log_only.retain(|partition| map.entry(*partition).is_some());
         self.pending.retain(|&partition, (attempts, repeat_at)| {
             let Some(entry) = map.entry(partition) else { return false };
-            let report = match replicas.find(partition).map(ReplicaView::has_state_machine) {
-                Some(true) => StateMachineReport::Running,
-                Some(false) => {
+            let report = match replicas.find(partition) {
+                Some(replica) if replica.has_state_machine() => StateMachineReport::Running(replica.schema()),
+                Some(_) => {
                     self.log_only.extend(entry.state_machines.has_state_machine.then_some(partition));
                     StateMachineReport::LogOnly
                 }

@@ -39,6 +39,8 @@ pub(crate) trait ReplicaView {
     fn committed_state(&self) -> Option<DesiredState>;
     /// Whether this node runs a state machine for the partition.
     fn has_state_machine(&self) -> bool;
+    /// The schema of that state machine, if it is typed.
+    fn schema(&self) -> Option<tidelog_types::SchemaTag>;
     /// Checks that this leader knows of enough usable copies of the state machine's state among the `next` members.
     fn check_state_copies(
         &self,

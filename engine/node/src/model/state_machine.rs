@@ -1,4 +1,5 @@
-//! The state machine interface: the part of an application that is built by applying a partition's log.
+//! The byte-level state machine interface: the part of an application that is built by applying a partition's log. Most
+//! applications use the [`typed`](crate::typed) layer on top of it.
 //!
 //! A state machine receives the committed entries in order and in batches. It produces a result for each record, which
 //! is returned to the application that appended the record. It must be a deterministic function of the entries: no
@@ -58,6 +59,9 @@
 //!
 //! The design follows the on-disk state machines of dragonboat (<https://github.com/lni/dragonboat>).
 
+pub use super::snapshot_pipe::write_snapshot;
+
+use super::typed::ErasedSchema;
 use std::any::Any;
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -155,8 +159,8 @@ pub trait StateMachine: Any + Send {
         ))
     }
 
-    /// Returns a snapshot of the current state. The node reads the snapshot while it applies further entries. [`files`]
-    /// builds a snapshot from files.
+    /// Returns a snapshot of the current state. The node reads the snapshot while it applies further entries.
+    /// [`write_snapshot`] builds a snapshot from a function that writes it, and [`files`] builds one from files.
     ///
     /// # Errors
     /// After [`MachineError::Failed`], which `?` produces, or [`MachineError::RetryAfter`], the node keeps running and
@@ -200,6 +204,12 @@ pub trait StateMachine: Any + Send {
     /// 100 ms. The node calls this method only once.
     fn runs_on_shard(&self) -> bool {
         false
+    }
+
+    /// The schema of a typed state machine. The node calls this method only once.
+    #[doc(hidden)]
+    fn schema(&self) -> Option<&'static ErasedSchema> {
+        None
     }
 }
 
@@ -357,8 +367,8 @@ impl Results {
     /// Sets the result of the record of this batch that has this offset. The caller that appended the record gets the
     /// result from [`crate::Appended::result`], if it is still waiting. The default is an empty result.
     ///
-    /// A result that is longer than 32 KiB becomes [`NoResult::TooLarge`](crate::NoResult::TooLarge). Once the results
-    /// of a batch have 32 MiB, further ones become [`NoResult::NoMemory`](crate::NoResult::NoMemory).
+    /// The caller gets a [`NoResult`](crate::NoResult) instead if the result is longer than 32 KiB, or if the results
+    /// of the batch already have 32 MiB.
     #[inline]
     pub fn set(&mut self, offset: Offset, result: impl AsRef<[u8]>) {
         if let Some(slot) = self.slot(offset) {
@@ -570,10 +580,33 @@ pub fn unpack(snapshot: &mut dyn Read, dir: &Path) -> io::Result<()> {
     dirs.into_iter().try_for_each(|subdir| File::open(dir.join(subdir))?.sync_all())
 }
 
+/// Creates the file `path` unless it exists, so that a crash leaves either no file or a complete one. Some databases,
+/// such as redb, cannot open a file whose creation was interrupted.
+///
+/// `initialize` receives the path of an empty file, which is `path` with `.new` appended. When it has returned, that
+/// file is fsynced and renamed.
+///
+/// # Errors
+/// The error of `initialize`, or an I/O error.
+pub fn create_file<T, E: Into<MachineError>>(
+    path: &Path,
+    initialize: impl FnOnce(PathBuf) -> std::result::Result<T, E>,
+) -> Result<()> {
+    if std::fs::exists(path)? {
+        return Ok(());
+    }
+    let draft = path.with_added_extension("new");
+    let file = File::create(&draft)?;
+    drop(initialize(draft.clone()).map_err(Into::into)?);
+    file.sync_all()?;
+    std::fs::rename(draft, path)?;
+    Ok(File::open(path.with_file_name("."))?.sync_all()?)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tidelog_protocol::NoResult;
+    use tidelog_protocol::NoResultReason;
     use tidelog_types::limits::{RESULT_BYTES_MAX, RESULTS_BYTES_MAX};
 
     #[test]
@@ -597,7 +630,7 @@ mod tests {
         offsets.into_iter().for_each(|offset| results.set(offset, [7; RESULT_BYTES_MAX]));
         let mut encoded = results.encode(offsets).unwrap();
         assert_eq!(encoded.take_first(fitting_records.into()).last().unwrap().len(), RESULT_BYTES_MAX);
-        assert_eq!(encoded.last(), Err(NoResult::NoMemory));
+        assert_eq!(encoded.last(), Err(NoResultReason::NoMemory));
         assert_eq!(results.encode(Offsets::new(Offset(4), 2)), None, "offset 4 belongs to another batch");
     }
 

@@ -89,7 +89,7 @@ use tidelog_types::memory::LazyBox;
 use tidelog_types::record;
 use tidelog_types::{Clock, Index, Monotonic, NodeId, PartitionId, Position, Ticket};
 use tidelog_wal::{ReadError, RecordRange};
-use write::{AppendSource, LogWriter};
+use write::{AppendSource, WalWriter};
 
 /// The delay before retrying a read that the WAL rejected. This happens because the WAL reads only one segment without
 /// a summary at a time, and because an entry that is being moved cannot be read until its batch is written.
@@ -102,7 +102,7 @@ const _: () =
 pub(crate) struct PartitionReplica {
     id: PartitionId,
     replica: Replica,
-    writer: LogWriter,
+    writer: WalWriter,
     reads: ReadQueue,
     applier: Applier,
     repairer: LazyBox<Repairer>,
@@ -133,7 +133,7 @@ impl PartitionReplica {
         let mut partition = PartitionReplica {
             id,
             replica,
-            writer: LogWriter::new(),
+            writer: WalWriter::new(),
             replicator: Replicator::default(),
             applier: Applier::new(machine, applied_index),
             reads: ReadQueue::default(),

@@ -212,6 +212,7 @@ impl PartitionReplica {
             log: PartitionWal::new(cx.storage.wal, cx.outbox, cx.cluster.tag, self.id),
             clients: cx.network.clients(),
             granted_tokens: cx.cluster.granted_tokens,
+            catalog: cx.cluster.catalog,
             effects: &mut cx.scratch.effects,
             clock: cx.clock,
         };

@@ -2,8 +2,7 @@
 
 use crate::mailbox::reply_to::ReplyTo;
 use crate::model::transport::{ClientTransport, Work};
-use crate::request::{ConsistencyLevel, Start, Until, WaitPolicy};
-use bytes::Bytes;
+use crate::request::{ConsistencyLevel, QueryBody, Start, Until, WaitPolicy};
 use std::time::Duration;
 use tidelog_types::{Index, Monotonic, Offset};
 
@@ -28,7 +27,7 @@ pub(crate) struct PendingRead {
     /// The condition that the read waits for, in addition to its consistency level.
     pub(crate) wait_condition: Until,
     /// The query, if this read is for the state machine. A query returns no records.
-    pub(crate) query: Option<Bytes>,
+    pub(crate) query: Option<QueryBody>,
     /// The deadline of the read. With `None`, the read must not wait.
     pub(crate) deadline: Option<Monotonic>,
     pub(crate) arrived_at: Monotonic,

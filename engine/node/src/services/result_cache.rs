@@ -6,7 +6,7 @@
 
 use bytes::BytesMut;
 use std::collections::{BTreeMap, VecDeque};
-use tidelog_protocol::{NoResult, RecordResults};
+use tidelog_protocol::{NoResultReason, RecordResults};
 use tidelog_types::{Generation, Index, PartitionId, Position};
 
 /// The memory overhead of the results of an entry, in addition to their bytes.
@@ -60,7 +60,7 @@ impl ResultCache {
 
     pub(crate) fn get(&self, partition: PartitionId, entry: Position) -> RecordResults {
         let cached = self.results.get(&(partition, entry.index, entry.generation));
-        cached.cloned().unwrap_or(RecordResults::missing(NoResult::Evicted))
+        cached.cloned().unwrap_or(RecordResults::missing(NoResultReason::Evicted))
     }
 }
 
@@ -91,6 +91,6 @@ mod tests {
         // Look up the evicted result, the oldest retained result, and a result that was never cached.
         let errors = [(1, 0), (1, 1), (2, 1)]
             .map(|(partition, index)| cache.get(PartitionId(partition), position(index)).last().err());
-        assert_eq!(errors, [Some(NoResult::Evicted), None, Some(NoResult::Evicted)]);
+        assert_eq!(errors, [Some(NoResultReason::Evicted), None, Some(NoResultReason::Evicted)]);
     }
 }

@@ -511,6 +511,10 @@ impl ReplicaView for PartitionReplica {
         self.state_copies().is_reported_stopped(self.replica(), node, clock.now)
     }
 
+    fn schema(&self) -> Option<tidelog_types::SchemaTag> {
+        self.machine().schema().map(|schema| schema.tag)
+    }
+
     fn has_state_machine(&self) -> bool {
         self.machine().applied_end().is_some()
     }

@@ -9,10 +9,11 @@ use std::time::Duration;
 use tempfile::TempDir;
 use tidelog::config::Config;
 use tidelog::embedded::PartitionName;
+use tidelog::internal::request::NoResultReason;
 use tidelog::positions::Index;
 use tidelog::state_machine::{self, Applied, Entry, Results, Snapshot, StateMachine};
 use tidelog::writes::{Sequence, SessionKey, SessionRef};
-use tidelog::{Appended, Engine, EngineError, Error, NoResult, Outcome, PartitionId, RequestError};
+use tidelog::{Appended, Engine, EngineError, Error, Outcome, PartitionId, RequestError};
 use tidelog_sim::World;
 use tidelog_types::limits::RESULT_BYTES_MAX;
 
@@ -128,10 +129,10 @@ fn empty_result_is_returned_and_oversized_result_is_not() {
     let result = |payload: &'static str| log.append(payload).wait().unwrap().result();
     assert_eq!(result("empty").as_deref(), Ok(&b""[..]));
     assert_eq!(result("longest").map(|bytes| bytes.len()), Ok(RESULT_BYTES_MAX));
-    assert_eq!(result("too long"), Err(NoResult::TooLarge));
+    assert_eq!(result("too long"), Err(NoResultReason::TooLarge.into()));
     assert_eq!(result("next").as_deref(), Ok(&b"3 0 next"[..]));
     let log_only = engine.replica(PartitionId(1));
-    assert_eq!(log_only.append("a").wait().unwrap().result(), Err(NoResult::NoStateMachine));
+    assert_eq!(log_only.append("a").wait().unwrap().result(), Err(NoResultReason::NoStateMachine.into()));
     engine.close().wait().unwrap();
 }
 

@@ -381,7 +381,7 @@ fn stop_partition_error_leaves_other_partitions_running() {
     store.shared().fail_next = Some(("apply", MachineError::StopPartition("its disk is gone".into())));
     assert_eq!(
         node.run(node.log().append("committed")).unwrap().result(),
-        Err(tidelog::NoResult::NotApplied)
+        Err(tidelog::internal::request::NoResultReason::NotApplied.into())
     );
     let rejected = node.run(node.log().append("rejected")).unwrap_err();
     assert!(

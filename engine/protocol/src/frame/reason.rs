@@ -37,7 +37,8 @@ reasons! {
         Other = 0, NotBootstrapped = 1, Recovering = 2, Stopped = 3, Unreadable = 4, NoSnapshot = 5, TimedOut = 6,
     }
     InvalidReason {
-        Other = 0, NoStateMachine = 1, UnknownNode = 2, NotPermitted = 3, Token = 4, Batch = 5,
+        Other = 0, NoStateMachine = 1, UnknownNode = 2, NotPermitted = 3, Token = 4, Batch = 5, Schema = 6,
+        NewerVersion = 7,
     }
     TransferReason {
         Other = 0, NotVoter = 1, ChangeInProgress = 2, Unhealthy = 3, Behind = 4, TimedOut = 5, OtherLeaderElected = 6,

@@ -462,7 +462,7 @@ fn decode_query(header: &FrameHeader, payload: &Bytes) -> Result<Read, WireError
     if u64::from(tidelog_types::checksum(&query)) != query_checksum || recovery_epoch.0 != 0 {
         return Err(WireError::Field("query"));
     }
-    Ok(Read::Query { partition: PartitionId(partition), consistency, wait_policy, query })
+    Ok(Read::Query { partition: PartitionId(partition), consistency, wait_policy, query: query.into() })
 }
 
 /// Encodes the complete frame that carries `request`, for applications that send frames themselves.

@@ -10,7 +10,7 @@ use super::reason::WireReason;
 use super::{FrameHeader, WireError, routes};
 use crate::results::ENCODED_BYTES_MAX;
 use crate::{
-    Bounds, NoResult, NodeStatus, RecordResults, Records, Reply, RequestError, Response, SessionScope,
+    Bounds, NoResultReason, NodeStatus, RecordResults, Records, Reply, RequestError, Response, SessionScope,
 };
 use bytes::Bytes;
 use core::time::Duration;
@@ -200,12 +200,12 @@ pub fn encode_appended(
     request_id: u64,
     offsets: Offsets,
     position: Position,
-    results: Result<&[u8], NoResult>,
+    results: Result<&[u8], NoResultReason>,
 ) {
     let reason_byte;
     // Without results, one byte gives the reason. It is omitted if the partition has no state machine.
     let (code, result) = match results {
-        Err(NoResult::NoStateMachine) => (codes::APPENDED, None),
+        Err(NoResultReason::NoStateMachine) => (codes::APPENDED, None),
         Err(reason) => {
             reason_byte = [reason as u8];
             (codes::APPENDED, Some(&reason_byte[..]))
@@ -269,8 +269,8 @@ fn decode_response(reader: &mut Reader<'_>) -> Result<DecodedResponse, WireError
                 _ if code == codes::APPENDED_WITH_RESULTS => {
                     RecordResults::decode(results, count).ok_or(WireError::Field("results of an append"))?
                 }
-                [] => RecordResults::missing(NoResult::NoStateMachine),
-                [reason @ 1..=4] => RecordResults::missing(NoResult::ALL[usize::from(*reason)]),
+                [] => RecordResults::missing(NoResultReason::NoStateMachine),
+                [reason @ 1..=4] => RecordResults::missing(NoResultReason::ALL[usize::from(*reason)]),
                 _ => return Err(WireError::Field("reason for a missing result")),
             };
             Ok(Reply::Appended { offsets, position, results })

@@ -229,7 +229,7 @@ prop_compose! {
 }
 
 fn small_response() -> impl Strategy<Value = Response> {
-    use tidelog_protocol::NoResult::*;
+    use tidelog_protocol::NoResultReason::*;
     prop_oneof![
         (position(), any::<u64>(), 1..=1u32 << 16, prop::collection::vec(any::<Option<Vec<u8>>>(), 0..4))
             .prop_map(|(position, seed, count, results)| {
@@ -494,7 +494,7 @@ fn absent_empty_and_maximum_results_round_trip() {
             offsets: Offsets::new(Offset(38), 1),
             position,
             results: result
-                .map_or(RecordResults::missing(tidelog_protocol::NoResult::NoStateMachine), |result| {
+                .map_or(RecordResults::missing(tidelog_protocol::NoResultReason::NoStateMachine), |result| {
                     RecordResults::from_iter([Ok(&result[..])])
                 }),
         })

@@ -142,9 +142,11 @@ impl From<Error> for Code {
                 Code::TOPIC_ALREADY_EXISTS
             }
             Error::Log(LogRejection::TooFewNodes { .. }) => Code::INVALID_REPLICATION_FACTOR,
-            Error::Log(LogRejection::TooManyPartitions { .. } | LogRejection::Sealed { .. }) => {
-                Code::POLICY_VIOLATION
-            }
+            Error::Log(
+                LogRejection::TooManyPartitions { .. }
+                | LogRejection::Sealed { .. }
+                | LogRejection::HasStateMachine { .. },
+            ) => Code::POLICY_VIOLATION,
             Error::Log(LogRejection::Invalid(_)) => Code::INVALID_CONFIG,
             _ => Code::REQUEST_TIMED_OUT,
         }

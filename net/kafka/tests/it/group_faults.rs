@@ -128,7 +128,9 @@ fn offsets_log_gains_replicas_when_cluster_grows_unless_operator_lowers_them() {
         harness.run(harness.net.cluster.open_log(LogName::GROUPS)).unwrap().info().replicas
     };
     let counts = [2, 3].map(|broker| {
-        let addition = harness.cluster.begin_addition(NodeId(broker as u64));
+        let node = NodeId(broker as u64);
+        let address = harness.cluster.start_joining(node);
+        let addition = tidelog::client::Admin::new(harness.cluster.client()).add(node, address);
         harness.run(addition).unwrap();
         harness.start(broker);
         replicas(harness)

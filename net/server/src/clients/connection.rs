@@ -15,7 +15,7 @@ use core::time::Duration;
 use std::collections::{BTreeMap, VecDeque};
 use tidelog_connection::{SEND_BUFFERS_MAX, SEND_BYTES_MAX, SendBuffer};
 use tidelog_io::BufferList;
-use tidelog_protocol::{Cost, NoResult, Reply, RequestError, Response, UnavailableReason};
+use tidelog_protocol::{Cost, NoResultReason, Reply, RequestError, Response, UnavailableReason};
 use tidelog_types::limits::APPEND_BYTES_MAX;
 use tidelog_types::{Monotonic, PartitionId, SessionKey};
 
@@ -186,7 +186,7 @@ impl ClientConnection {
             Ok(Reply::Appended { offsets, position, results }) => {
                 let results = match results.encoded() {
                     Ok(encoded) if HEADER_BYTES + encoded.len() > pending.bytes + headroom() => {
-                        Err(NoResult::NoMemory)
+                        Err(NoResultReason::NoMemory)
                     }
                     results => results,
                 };
@@ -313,7 +313,7 @@ mod tests {
     use tidelog_types::{AppendOptions, Generation, Index, Offset, Offsets, Position};
 
     fn appended(position: Position, result: Option<Bytes>) -> Response {
-        let results = result.map_or(RecordResults::missing(NoResult::NoStateMachine), |result| {
+        let results = result.map_or(RecordResults::missing(NoResultReason::NoStateMachine), |result| {
             RecordResults::from_iter([Ok(&result[..])])
         });
         Ok(Reply::Appended { offsets: Offsets::new(Offset(position.index.0), 1), position, results })
@@ -400,7 +400,7 @@ mod tests {
                 Ok(Reply::Appended { position: at, results, .. }) if at == position => results
                     .last()
                     .map(|bytes| bytes.len())
-                    .map_err(|reason| assert_eq!(reason, NoResult::NoMemory))
+                    .map_err(|reason| assert_eq!(reason, NoResultReason::NoMemory))
                     .ok(),
                 other => panic!("{other:?}"),
             }

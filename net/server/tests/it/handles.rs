@@ -16,9 +16,9 @@ fn follower(nodes: &Nodes) -> u64 {
 fn run_log_lifecycle(cluster: &Cluster) {
     let options = || LogOptions::until_trimmed().partitions(2).replicas(1);
     let log = cluster.create_log("wal", options()).wait().unwrap();
-    // Creating the log again succeeds if the options are the same, and fails otherwise.
-    assert_eq!(cluster.create_log("wal", options()).wait().unwrap().id(), log.id());
-    assert!(matches!(cluster.create_log("wal", options().quota(9)).wait(), Err(Error::Log(_))));
+    // Creating the log again returns it, unless it has too few partitions.
+    assert_eq!(cluster.create_log("wal", options().quota(9)).wait().unwrap().id(), log.id());
+    assert!(matches!(cluster.create_log("wal", options().partitions(9)).wait(), Err(Error::Log(_))));
     assert!(matches!(cluster.open_log("a/b").wait(), Err(Error::InvalidName(_))));
 
     let partition = log.partition(1);

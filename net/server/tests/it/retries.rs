@@ -57,7 +57,7 @@ fn client_receives_state_machine_results() {
     );
     let without_state_machine =
         cluster.run(cluster.client().partition_by_id(PartitionId(1)).append("a")).unwrap();
-    assert_eq!(without_state_machine.result(), Err(tidelog::NoResult::NoStateMachine));
+    assert_eq!(without_state_machine.result(), Err(tidelog_protocol::NoResultReason::NoStateMachine.into()));
 }
 
 #[test]

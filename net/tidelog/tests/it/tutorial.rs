@@ -16,20 +16,23 @@ fn store_survives_restart_and_replacement_after_truncation() {
     let [first, second, third] = configs.clone().map(|config| kv::start(config).unwrap());
     [&first, &second, &third].iter().for_each(|node| node.wait_serving(|_| {}).wait().unwrap());
     let store = kv::open_store(&configs[0]).unwrap();
-    kv::put(&store, "colour", "red").unwrap();
-    assert!(kv::put(&store, "two", "lines\n").is_err());
-    assert!(kv::put(&store, "a=b", "c").is_err());
+    let put = |key: &str, value: &str| {
+        kv::change(store.clone(), kv::Command::Put { key: key.into(), value: value.into() }).unwrap()
+    };
+    assert_eq!([put("colour", "red"), put("shape", "round"), put("shape", "square")], [false, false, true]);
+    assert!(kv::change(store.clone(), kv::Command::Delete { key: "shape".into() }).unwrap());
+    let partition = store.log().partition(0);
     assert!(
         http_get(second.ready().admin_address.unwrap(), "/metrics").contains("tidelog_wal_records_total")
     );
 
     // Overwrite one key until the record of the other has been removed from the log.
     for round in 0.. {
-        if store.describe().wait().unwrap().bounds.start > Offset(0) {
+        if partition.describe().wait().unwrap().bounds.start > Offset(0) {
             break;
         }
         assert!(round < 1000, "the log is never truncated");
-        kv::put(&store, "large", &"x".repeat(100_000)).unwrap();
+        put("large", &"x".repeat(100_000));
     }
 
     drop(first);
@@ -41,7 +44,10 @@ fn store_survives_restart_and_replacement_after_truncation() {
     drop(kv::replace(configs[2].clone()).unwrap());
     let third = kv::start(configs[2].clone()).unwrap();
     third.wait_serving(|_| {}).wait().unwrap();
-    let own_replica = third.replica(store.id());
-    assert_eq!(own_replica.query("colour", ConsistencyLevel::Linearizable).wait().unwrap(), "=red");
+    let own_replica = third.replica(partition.id());
+    let colour =
+        own_replica.read_state(ConsistencyLevel::Linearizable, |store: &kv::Store| store.0["colour"].clone());
+    assert_eq!(colour.wait().unwrap(), "red");
+    assert_eq!(tidelog::admin(&third).unwrap().statuses(1..=3).wait().unwrap().len(), 3);
     assert_eq!(kv::get(&store, "shape").unwrap(), None);
 }

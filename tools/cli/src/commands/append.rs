@@ -26,7 +26,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::Poll;
 use std::time::Duration;
-use tidelog::internal::request::{RecordResults, Reply};
+use tidelog::internal::request::{NoResultReason, RecordResults, Reply};
 use tidelog::writes::{Completed, RequestQueue};
 use tidelog::{Batch, ConsistencyLevel, Error, NoResult, Partition, RequestError};
 use tidelog_net::ClientRequest;
@@ -164,8 +164,8 @@ impl AppendLine {
         self.result = result.as_deref().ok().map(base64);
         self.no_result = result
             .err()
-            .filter(|reason| *reason != NoResult::NoStateMachine)
-            .map(|reason| reason.to_string());
+            .filter(|reason| *reason != NoResultReason::NoStateMachine)
+            .map(|reason| NoResult::from(reason).to_string());
     }
 
     fn from_result(result: &Result<Reply, Error>) -> AppendLine {
@@ -772,7 +772,7 @@ mod tests {
                 position,
                 results: RecordResults::from_iter([result
                     .map(str::as_bytes)
-                    .ok_or(NoResult::NoStateMachine)]),
+                    .ok_or(NoResultReason::NoStateMachine)]),
             });
             let mut line = AppendLine::from_result(&reply);
             line.take_next_result();

@@ -31,7 +31,9 @@ const CREATE_EXAMPLES: &str = "Examples:
   tidelog log create clicks --partitions 8 --retention-age 7d --cluster 127.0.0.1:7101
 
 By default, a log retains its records until you remove them with `tidelog log trim`. Size limits apply to each \
-partition separately, and count the data as it is stored. It is safe to repeat the command with the same flags.
+partition separately, and count the data as it is stored. If the log already exists, the command \
+shows its settings and does not change them: use `tidelog log alter` for that. It fails only if the log has fewer \
+partitions than you ask for.
 
 Next, write records with `tidelog append NAME`, and read them with `tidelog read NAME`.";
 const ALTER_EXAMPLES: &str = "Examples:
@@ -43,7 +45,8 @@ Settings that you do not pass keep their values, and `none` removes a limit. The
 partition has committed the new settings. Replicas are added or removed in the background.
 
 Adding partitions maps some routing keys to the new partitions, but the existing records of those keys are not \
-moved. A new partition gets the cursors (named offsets) that exist in all other partitions.";
+moved. A log with a state machine therefore needs --force. A new partition gets the cursors (named offsets) that \
+exist in all other partitions.";
 const LIST_EXAMPLES: &str = "Example:
   tidelog log list --cluster 127.0.0.1:7101 --output json";
 const DESCRIBE_EXAMPLES: &str = "Example:
@@ -168,6 +171,10 @@ pub(crate) struct AlterArgs {
     /// removed at once
     #[arg(long, help_heading = "Advanced")]
     resume_retention: bool,
+    /// Add partitions even if the log has a state machine. The keys that then map to the new partitions find empty
+    /// states there, and the change cannot be undone
+    #[arg(long, requires = "partitions", help_heading = "Advanced")]
+    force: bool,
 }
 
 /// Parses the value of `--record-bytes-max`.
@@ -503,25 +510,18 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
 
 fn create(args: &SettingsArgs) -> Result<Exit, Failure> {
     let NameArgs { name, common } = &args.log;
-    let cluster = common.connect()?;
-    // Creating a log is idempotent, so only a lookup can tell whether the log is new.
-    let lookup = cluster.open_log(name.as_str()).wait();
-    if let Err(error) = &lookup
-        && error.is_transient()
-    {
-        return Err(args.log.failure_to("create")(error.clone()));
-    }
-    let log = cluster.create_log(name.as_str(), args.options()).wait();
+    let log = common.connect()?.create_log(name.as_str(), args.options()).wait();
     let log = log.map_err(args.log.failure_to("create"))?;
     args.apply_wait_for_backup(&log)?;
     let line = LogLine::of(log.info());
-    let outcome = if lookup.is_ok() { "already exists with these settings:" } else { "created" };
+    let outcome = if log.is_new() { "created" } else { "already exists, and keeps these settings:" };
     common.print(&line, || format!("{outcome} {}{}", line.describe(), args.backup_note()))?;
     Ok(Exit::Success)
 }
 
-fn alter(AlterArgs { settings: args, resume_retention }: &AlterArgs) -> Result<Exit, Failure> {
+fn alter(AlterArgs { settings: args, resume_retention, force }: &AlterArgs) -> Result<Exit, Failure> {
     let change = if *resume_retention { args.change().resume_retention() } else { args.change() };
+    let change = if *force { change.force() } else { change };
     let NameArgs { name, common } = &args.log;
     if change == LogChange::new() && args.wait_for_backup.is_none() {
         return Err(Failure::usage("nothing to change: pass a setting, such as --retention-age 24h"));

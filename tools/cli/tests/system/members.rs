@@ -111,7 +111,7 @@ fn only_one_concurrent_reconfiguration_succeeds() {
 
     // A request for a partition that does not exist is rejected without waiting.
     command(&contact, &["partition", "reconfigure", "77", "--expect", "0", "--voters", "1,2,3"])
-        .assert_failure(1, &["no partition 77"]);
+        .assert_failure(1, &["no replica of partition 77"]);
     cluster.stop();
 }
 

@@ -125,6 +125,10 @@ impl<S: Subject> StateMachine for CheckedMachine<S> {
         lock(&self.machine).query(query)
     }
 
+    fn schema(&self) -> Option<&'static tidelog::internal::ErasedSchema> {
+        lock(&self.machine).schema()
+    }
+
     fn runs_on_shard(&self) -> bool {
         lock(&self.machine).runs_on_shard()
     }

@@ -1,15 +1,19 @@
 //! [`TestCluster`]: several nodes and a client in one simulation, which runs on the caller's thread.
 
 use crate::internal::{EventLoop, HostSet, Hosts, NodeExit, SimProcess, net_options};
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::convert::Infallible;
+use std::pin::Pin;
+use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 use tidelog::config::Config;
-use tidelog::embedded::{MachineFactory, Role};
+use tidelog::embedded::{MachineFactory, OpenedNode, Role};
 use tidelog::internal::Options;
-use tidelog::internal::engine::command_channel;
-use tidelog::{EngineError, LocalReplica, NodeId, PartitionId};
+use tidelog::internal::engine::{Handles, command_channel};
+use tidelog::reads::Address;
+use tidelog::{Engine, EngineError, LocalReplica, NodeId, PartitionId, Pending};
 use tidelog_client::internal::Driver;
 use tidelog_client::{Admin, Client, ClientOptions, Error};
 use tidelog_io::Io;
@@ -49,6 +53,12 @@ pub struct TestCluster {
     state_machines: Box<dyn FnMut(NodeId) -> MachineFactory>,
     /// The client of the cluster, and those of the nodes.
     clients: Hosts<Driver>,
+    /// The handles of the running nodes, which must learn when their process ends.
+    handles: BTreeMap<u64, Handles>,
+    /// The engines that were handed out for the running nodes.
+    engines: BTreeMap<u64, Engine>,
+    /// The futures from [`Self::spawn`] that have not completed.
+    tasks: Vec<Pin<Box<dyn Future<Output = ()>>>>,
 }
 
 impl TestCluster {
@@ -111,12 +121,68 @@ impl TestCluster {
             failures: BTreeMap::new(),
             state_machines: Box::new(state_machines),
             clients,
+            handles: BTreeMap::new(),
+            engines: BTreeMap::new(),
+            tasks: Vec::new(),
         }
     }
 
     /// Returns a client of the cluster. Injected faults never disconnect it.
     pub fn client(&self) -> Client {
         self.clients[&CLIENT_HOST].client().clone()
+    }
+
+    /// Returns the [`Engine`] of a node, so that your service can run on it unchanged. As on a real node, its handles
+    /// forward requests to the leader, and [`tidelog::admin`] accepts it. When the node's process ends, its calls fail,
+    /// and you need a new engine after [`Self::start`].
+    ///
+    /// # Panics
+    /// Panics if the node is down.
+    pub fn engine(&mut self, node: NodeId) -> Engine {
+        let client = self.client_on(node);
+        let handles = self.handles.get(&node.0).unwrap_or_else(|| panic!("node {node} is down"));
+        let engine = self.engines.entry(node.0).or_insert_with(|| {
+            let mut opened = OpenedNode::default();
+            opened.address = Some(self.world.address(node.0, PORT));
+            // The client's clock keeps running when the node is down, so retries end with an error instead of hanging.
+            let engine = handles.engine(client.cluster().backend().clock().clone(), opened);
+            let started_alone = self.configs.len() == 1;
+            engine.forward_through(
+                Box::new(move || Ok((client.cluster(), Box::new(client.clone()) as _))),
+                started_alone,
+            );
+            engine
+        });
+        engine.clone()
+    }
+
+    /// Runs a future in the background whenever the cluster runs, for example to keep up a load during a fault. Pass
+    /// the returned future to [`Self::run`] to wait for the result.
+    ///
+    /// No simulated time passes within a poll. A task that retries in a loop must therefore [`Self::sleep`], because
+    /// the calls of a node that is down fail immediately.
+    pub fn spawn<F: Future + 'static>(&mut self, task: F) -> impl Future<Output = F::Output> + use<F> {
+        let output = Rc::new(Cell::new(None));
+        let task_output = Rc::clone(&output);
+        self.tasks.push(Box::pin(async move { task_output.set(Some(task.await)) }));
+        self.poll_tasks();
+        std::future::poll_fn(move |_| output.take().map_or(Poll::Pending, Poll::Ready))
+    }
+
+    /// Returns a function whose futures wait for a span of simulated time, for use in [tasks](Self::spawn).
+    pub fn sleep(&self) -> impl Fn(Duration) -> Pending<()> + Clone + use<> {
+        let clock = self.client().cluster().backend().clock().clone();
+        move |time| {
+            let clock = clock.clone();
+            Pending::from_future(async move {
+                clock.sleep(time).await;
+                Ok(())
+            })
+        }
+    }
+
+    fn poll_tasks(&mut self) {
+        self.tasks.retain_mut(|task| poll_once(task.as_mut()).is_none());
     }
 
     /// Returns a client that stands for the one with which a node forwards requests. Later network partitions affect it
@@ -153,7 +219,7 @@ impl TestCluster {
 
     /// Returns the configuration and the handles of a running node.
     #[doc(hidden)]
-    pub fn config_and_handles(&self, node: NodeId) -> (&Config, &tidelog::internal::engine::Handles) {
+    pub fn config_and_handles(&self, node: NodeId) -> (&Config, &Handles) {
         let handles = self.nodes.get(&node.0).and_then(|process| process.handles.as_ref());
         (&self.configs[&node.0], handles.unwrap_or_else(|| panic!("node {node} is down")))
     }
@@ -214,11 +280,20 @@ impl TestCluster {
     /// Kills the process of a node. Its state machines are dropped.
     pub fn kill(&mut self, node: NodeId) {
         self.nodes.kill(node.0);
+        self.on_exit(node.0, Ok(()));
+    }
+
+    fn on_exit(&mut self, node: u64, outcome: Result<(), EngineError>) {
+        self.engines.remove(&node);
+        if let Some(handles) = self.handles.remove(&node) {
+            handles.report_exit(outcome);
+        }
     }
 
     /// Simulates a power loss on a node. Any subset of the writes that were not fsynced may survive on its disk.
     pub fn cut_power(&mut self, node: NodeId) {
         self.nodes.cut_power(node.0);
+        self.on_exit(node.0, Ok(()));
     }
 
     /// Starts a node, unless it is already running. If it fails to start, [`Self::failure`] returns the error.
@@ -234,7 +309,7 @@ impl TestCluster {
         let handles = sender.handles().seeded(io.random());
         let state_machines = (self.state_machines)(node);
         self.failures.remove(&node.0);
-        let mut process = SimProcess { shards: Vec::new(), handles: Some(handles) };
+        let mut process = SimProcess { shards: Vec::new(), handles: Some(handles.clone()) };
         match process.open_shard(
             Box::new(io),
             options,
@@ -242,7 +317,11 @@ impl TestCluster {
             commands,
             state_machines,
         ) {
-            Ok(()) => drop(self.nodes.insert(node.0, process)),
+            Ok(()) => {
+                self.nodes.insert(node.0, process);
+                self.engines.remove(&node.0);
+                self.handles.insert(node.0, handles);
+            }
             Err(error) => drop(self.failures.insert(node.0, error)),
         }
     }
@@ -286,25 +365,36 @@ impl TestCluster {
         self.run(replacement).map(drop)
     }
 
-    /// Starts a new node with the settings of node 1, and requests that the cluster admit it.
-    #[doc(hidden)]
-    pub fn begin_addition(
-        &mut self,
-        node: NodeId,
-    ) -> tidelog::Pending<tidelog_client::placement::NodeProgress> {
+    /// Starts a new node, and runs the cluster until that node is a member. It then gets its share of the replicas in
+    /// the background.
+    ///
+    /// # Errors
+    /// Fails for the same reasons as [`Admin::add`].
+    pub fn add(&mut self, node: NodeId) -> Result<(), Error> {
+        let address = self.start_joining(node);
+        self.run(Admin::new(self.client()).add(node, address)).map(drop)
+    }
+
+    /// Starts a new node with the settings of node 1. Returns the address at which it waits until it is admitted, as by
+    /// [`Admin::add`].
+    ///
+    /// # Panics
+    /// Panics if the cluster already has a node with this id.
+    pub fn start_joining(&mut self, node: NodeId) -> Address {
+        assert!(!self.configs.contains_key(&node.0), "the cluster already has a node {node}");
         let address = self.world.address(node.0, PORT);
         let mut config = self.configs[&1].clone().join([self.world.address(1, PORT).into()]);
         (config.node.id, config.node.listen) = (node, Some(address.into()));
         self.configs.insert(node.0, config);
         self.start(node);
-        Admin::new(self.client()).add(node, address.into())
+        address.into()
     }
 
     /// Restarts a stopped node with an empty disk, and requests that the cluster admit it as a replacement.
     pub(crate) fn begin_replacement(
         &mut self,
         node: NodeId,
-    ) -> tidelog::Pending<tidelog_client::placement::NodeProgress> {
+    ) -> Pending<tidelog_client::placement::NodeProgress> {
         self.world.wipe(node.0);
         self.configs.entry(node.0).and_modify(|config| config.joins = true);
         self.start(node);
@@ -332,15 +422,21 @@ impl EventLoop for TestCluster {
 
     fn on_event(&mut self, event: SimEvent) -> Result<(), Infallible> {
         self.clients.handle_event(event);
-        if let Some((node, NodeExit::Failed(error))) = self.nodes.handle_event(event) {
-            self.failures.insert(node, error);
+        match self.nodes.handle_event(event) {
+            Some((node, NodeExit::Failed(error))) => {
+                self.on_exit(node, Err(error.clone()));
+                self.failures.insert(node, error);
+            }
+            Some((node, NodeExit::Stopped)) => self.on_exit(node, Ok(())),
+            None => {}
         }
+        self.poll_tasks();
         Ok(())
     }
 }
 
 /// Polls a future once.
-pub(crate) fn poll_once<F: Future>(future: std::pin::Pin<&mut F>) -> Option<F::Output> {
+pub(crate) fn poll_once<F: Future + ?Sized>(future: Pin<&mut F>) -> Option<F::Output> {
     match future.poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(value) => Some(value),
         Poll::Pending => None,

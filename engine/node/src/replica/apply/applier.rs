@@ -21,10 +21,9 @@ use crate::mailbox::lifecycle::panic_message;
 use crate::mailbox::watermarks::Watermarks;
 use crate::model::state_machine::{MachineError, Results, StateMachine};
 use crate::request::{
-    InvalidReason, NoResult, RecordResults, Reply, RequestError, Response, UnavailableReason,
+    InvalidReason, NoResultReason, QueryBody, RecordResults, Reply, RequestError, Response, UnavailableReason,
 };
 use crate::services::CallHandle;
-use bytes::Bytes;
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
@@ -279,16 +278,16 @@ impl Applier {
         };
         if self.machine.is_none() && !replica.environment().is_log_only {
             self.waiting.take_up_to(last_to_acknowledge, |position, waiter| {
-                host.acknowledge(position, waiter, RecordResults::missing(NoResult::NoStateMachine))
+                host.acknowledge(position, waiter, RecordResults::missing(NoResultReason::NoStateMachine))
             });
         } else {
-            self.acknowledge_from_cache(last_to_acknowledge, NoResult::NotApplied, host);
+            self.acknowledge_from_cache(last_to_acknowledge, NoResultReason::NotApplied, host);
         }
     }
 
     /// Acknowledges the requests up to `last` with their cached results. Without a state machine, they are missing
     /// for the reason `fallback`.
-    fn acknowledge_from_cache(&mut self, last: Index, fallback: NoResult, host: &mut impl ApplierHost) {
+    fn acknowledge_from_cache(&mut self, last: Index, fallback: NoResultReason, host: &mut impl ApplierHost) {
         self.waiting.take_up_to(last, |position, waiter| {
             let cached =
                 self.machine.as_ref().map(|hosted| hosted.machine.cached_results(position, waiter.kind));
@@ -300,7 +299,7 @@ impl Applier {
     /// and the others get an *unknown outcome* error.
     pub(crate) fn abandon_waiters(&mut self, host: &mut impl ApplierHost) {
         if !self.machine().is_some_and(Machine::has_failed) {
-            self.acknowledge_from_cache(self.waiting.committed_index(), NoResult::NoStateMachine, host);
+            self.acknowledge_from_cache(self.waiting.committed_index(), NoResultReason::NoStateMachine, host);
         }
         self.waiting.abandon(|waiter| host.respond_unknown(waiter));
     }
@@ -450,7 +449,7 @@ impl Applier {
     // --- queries --------------------------------------------------------------------------------------------
 
     /// Executes a query immediately. Returns `None` if it must wait for the state machine or for an apply thread.
-    pub(crate) fn try_query(&self, id: PartitionId, query: &[u8]) -> Option<Response> {
+    pub(crate) fn try_query(&self, id: PartitionId, query: &QueryBody) -> Option<Response> {
         let Some(machine) = self.machine() else {
             let reason = format!("partition {id} has no state machine on this node");
             return Some(Err(RequestError::invalid(InvalidReason::NotPermitted, reason)));
@@ -464,7 +463,7 @@ impl Applier {
     }
 
     /// Submits queries, each with an ID. [`Self::take_query_responses`] returns their responses.
-    pub(crate) fn submit_queries(&mut self, id: PartitionId, queries: Vec<(u64, Bytes)>) {
+    pub(crate) fn submit_queries(&mut self, id: PartitionId, queries: Vec<(u64, QueryBody)>) {
         let Some(HostedMachine { machine, running_queries, .. }) = self.machine.as_deref_mut() else {
             return;
         };
@@ -502,10 +501,17 @@ impl Applier {
     }
 }
 
-fn execute_query(machine: &dyn StateMachine, id: PartitionId, query: &[u8]) -> Response {
+fn execute_query(machine: &dyn StateMachine, id: PartitionId, query: &QueryBody) -> Response {
+    let execute = || match query {
+        QueryBody::Encoded(query) => machine.query(query),
+        QueryBody::Function(read) => {
+            read(machine);
+            Ok(Vec::new())
+        }
+    };
     // A query changes nothing, so a panic leaves the state intact. The rejection is final, so that the client does not
     // retry the query on the next node.
-    let response = catch_unwind(AssertUnwindSafe(|| machine.query(query))).map_err(|panic| {
+    let response = catch_unwind(AssertUnwindSafe(execute)).map_err(|panic| {
         let reason =
             format!("the state machine of partition {id} panicked on this query: {}", panic_message(&*panic));
         RequestError::invalid(InvalidReason::Other, reason)

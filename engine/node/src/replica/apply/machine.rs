@@ -26,7 +26,8 @@ use crate::model::snapshot_format::SnapshotHeader;
 use crate::model::state_machine::{
     Applied, Entry, MachineError, Result, Results, Snapshot, StateMachine, Stored,
 };
-use crate::request::{NoResult, RecordResults};
+use crate::model::typed::ErasedSchema;
+use crate::request::{NoResultReason, RecordResults};
 use crate::services::{CALL_STUCK_AFTER, CallHandle, Lane};
 use std::any::Any;
 use std::path::PathBuf;
@@ -66,6 +67,8 @@ pub(crate) struct Machine {
     slot: MachineSlot,
     partition: PartitionId,
     cluster: u32,
+    /// The schema of a typed state machine.
+    schema: Option<&'static ErasedSchema>,
     /// The directory of the partition's snapshots.
     dir: PathBuf,
     /// Whether the state lives on disk. `None` until it is open.
@@ -150,12 +153,14 @@ impl Machine {
         (cluster, partition): (u32, PartitionId),
         dir: PathBuf,
     ) -> Machine {
+        let schema = machine.schema();
         let mut slot = MachineSlot::new(machine, lane);
         Machine {
             call: Some(MachineCall::Open(slot.call("open", GuardedMachine::open))),
             slot,
             partition,
             cluster,
+            schema,
             dir,
             is_on_disk: None,
             applied: Index::ZERO,
@@ -218,6 +223,10 @@ impl Machine {
         self.requires_snapshot
     }
 
+    pub(crate) fn schema(&self) -> Option<&'static ErasedSchema> {
+        self.schema
+    }
+
     pub(crate) fn is_on_disk(&self) -> bool {
         self.is_on_disk == Some(true)
     }
@@ -225,7 +234,7 @@ impl Machine {
     /// Looks up the cached results of an entry that is not part of the last batch.
     pub(super) fn cached_results(&self, entry: Position, awaited: AwaitedEntry) -> RecordResults {
         if entry.index > self.applied {
-            return RecordResults::missing(NoResult::NotApplied);
+            return RecordResults::missing(NoResultReason::NotApplied);
         }
         let results = self.slot.lane().results().get(self.partition, entry);
         if let AwaitedEntry::Append(offsets) = awaited {

@@ -3,6 +3,7 @@
 use super::applier::Applier;
 use super::halt::CoreHalt;
 use super::machine::Machine;
+use crate::model::typed::ErasedSchema;
 use crate::request::{InvalidReason, RequestError};
 use tidelog_consensus::Replica;
 use tidelog_metadata::Command;
@@ -25,6 +26,11 @@ impl<'a> MachineView<'a> {
     /// The applied index of the state machine, if there is one.
     pub(crate) fn applied(self) -> Option<Index> {
         self.applier.machine().map(|_| self.applier.applied(self.replica))
+    }
+
+    /// The schema of this replica's state machine, if it has a typed one.
+    pub(crate) fn schema(self) -> Option<&'static ErasedSchema> {
+        self.applier.machine()?.schema()
     }
 
     /// See [`Applier::applied_end`].

@@ -473,9 +473,8 @@ impl ReadHandler<'_> {
                 let progress = (condition == Condition::WatchFired).then(|| self.queue.watch_progress());
                 match progress.and_then(|progress| progress.advance(query)) {
                     Some((_, response)) => Ok(Reply::QueryResult { result: response.encode().into() }),
-                    None => self
-                        .applier
-                        .try_query(self.id, query)
+                    None => (read.query.as_ref())
+                        .and_then(|query| self.applier.try_query(self.id, query))
                         .unwrap_or(Ok(Reply::QueryResult { result: Bytes::new() })),
                 }
             }

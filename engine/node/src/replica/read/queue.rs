@@ -13,8 +13,8 @@
 use super::round_waiter::RoundWaiter;
 use crate::mailbox::reply_to::ReplyTo;
 use crate::replica::apply::CoreMachine;
+use crate::request::QueryBody;
 use crate::services::PendingRead;
-use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tidelog_metadata::{WatchIndex, WatchProgress};
@@ -218,7 +218,7 @@ impl ReadQueue {
 
     /// Returns the first queries that wait for an apply thread, each with its arrival number. Abandoned queries at the
     /// front are dropped.
-    pub(super) fn next_queries(&mut self) -> Vec<(u64, Bytes)> {
+    pub(super) fn next_queries(&mut self) -> Vec<(u64, QueryBody)> {
         while let Some((&key, _)) =
             self.first(Condition::QueryExecuted, 0).filter(|(_, read)| !read.is_awaited())
         {

@@ -1,16 +1,17 @@
 //! [`Appender`]: validates and proposes a leader's appends, and encodes their entries into the WAL's growing batch.
 
 use super::fencing::{check_holder, fencing_token_rejection};
-use super::log_writer::{LogWriter, PartitionWal};
 use super::outcome::WriteOutcome;
 use super::packing::{Pack, PackLimits, packed_records};
+use super::schema_check::SchemaCheck;
+use super::wal_writer::{PartitionWal, WalWriter};
 use crate::mailbox::reply_to::{QueuedRequest, ReplyTo};
 use crate::replica::apply::{Applier, AwaitedEntry, MachineView, Waiter};
 use crate::replica::ports::Clients;
 use crate::request::{Batch, Conditions, InvalidReason, Request, RequestError, Write};
 use std::ops::Range;
 use tidelog_consensus::{Admitted, Effects, Log, Proposal, Rejection, Replica};
-use tidelog_metadata::GrantedTokens;
+use tidelog_metadata::{GrantedTokens, PartitionMap};
 use tidelog_types::limits::PAYLOAD_BYTES_MAX;
 use tidelog_types::record::record_bytes;
 use tidelog_types::{
@@ -21,11 +22,12 @@ use tidelog_types::{
 pub(crate) struct Appender<'a> {
     pub(crate) id: PartitionId,
     pub(crate) replica: &'a mut Replica,
-    pub(crate) writer: &'a mut LogWriter,
+    pub(crate) writer: &'a mut WalWriter,
     pub(crate) applier: &'a mut Applier,
     pub(crate) log: PartitionWal<'a>,
     pub(crate) clients: Clients<'a>,
     pub(crate) granted_tokens: &'a GrantedTokens,
+    pub(crate) catalog: Option<&'a PartitionMap>,
     pub(crate) effects: &'a mut Effects,
     pub(crate) clock: Clock,
 }
@@ -97,6 +99,16 @@ impl Appender<'_> {
                 has_state_machine,
             ) {
                 return AppendBatch::ended_by(consumed, 1, WriteOutcome::of_error(error));
+            }
+            if has_state_machine
+                && let Some(outcome) = schema_rejection(
+                    MachineView { replica, applier: self.applier },
+                    self.catalog,
+                    session,
+                    batch,
+                )
+            {
+                return AppendBatch::ended_by(consumed, 1, outcome);
             }
             let limits = || PackLimits {
                 appends: appends_max,
@@ -221,6 +233,21 @@ fn append_rejection(
     None
 }
 
+/// Returns the outcome of an append whose records some replica's typed state machine could not apply.
+fn schema_rejection(
+    machine: MachineView<'_>,
+    catalog: Option<&PartitionMap>,
+    session: Option<SessionRef>,
+    batch: &Batch,
+) -> Option<WriteOutcome> {
+    let leader = machine.replica;
+    let reports = catalog.and_then(|map| map.entry(leader.partition())).map(|entry| &entry.state_machines);
+    let error = SchemaCheck { leader, own: machine.schema(), reports }.check(batch).err()?;
+    // A retried batch that is already in the log still gets its offsets. It may also be in the log of a newer leader.
+    let is_new = session.is_none_or(|request| leader.log().is_next_in_session(request));
+    is_new.then_some(WriteOutcome::FailedIfCommitted(error))
+}
+
 /// Registers the waiters for the appends in a new entry. Consecutive appends from the same thread share a waiter.
 #[inline]
 fn await_entry(
@@ -255,7 +282,7 @@ mod tests {
     use super::*;
     use crate::replica::ports::Outbox;
     use crate::replica::testing::{CLIENT, CLOCK, ID, TestClients, TestWal, leader};
-    use crate::replica::write::log_writer::AppendSource;
+    use crate::replica::write::wal_writer::AppendSource;
     use tidelog_types::{AppendOptions, Index, Offset};
 
     /// Proposes appends of one record each to a new leader. Returns the batch, the number of entries that it added, and
@@ -263,7 +290,7 @@ mod tests {
     fn append(options: &[AppendOptions]) -> (AppendBatch, u64, usize) {
         let mut test_wal = TestWal::default();
         let mut outbox = Outbox::default();
-        let mut writer = LogWriter::new();
+        let mut writer = WalWriter::new();
         let mut log = PartitionWal::new(&mut test_wal.wal, &mut outbox, 0, ID);
         let mut replica = leader(|ticket, op| writer.write(&mut log, ticket, op, &AppendSource::None));
         let mut applier = Applier::new(None, Index::ZERO);
@@ -279,6 +306,7 @@ mod tests {
             log,
             clients: TestClients::default().port(),
             granted_tokens: &GrantedTokens::default(),
+            catalog: None,
             effects: &mut Effects::default(),
             clock: CLOCK,
         }

@@ -1,6 +1,6 @@
 //! Backpressure from the WAL: decides when a write must wait for room in the growing batch.
 
-use super::log_writer::LogWriter;
+use super::wal_writer::WalWriter;
 use crate::mailbox::reply_to::QueuedRequest;
 use crate::request::{Request, Write};
 use tidelog_types::limits::PAYLOAD_BYTES_MAX;
@@ -23,7 +23,7 @@ pub(crate) enum Blocked {
 impl QueuedRequest {
     /// Checks that the growing batch can accept this write to a leader's log now.
     #[inline]
-    pub(crate) fn check_room(&self, writer: &LogWriter, wal: &Wal) -> Result<(), Blocked> {
+    pub(crate) fn check_room(&self, writer: &WalWriter, wal: &Wal) -> Result<(), Blocked> {
         if self.is_paced && wal.growing_bytes() >= BATCH_BYTES_TARGET {
             return Err(Blocked::TargetReached);
         }

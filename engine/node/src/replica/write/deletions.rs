@@ -4,7 +4,7 @@
 //! They use the disk space that is reserved for work that frees space. Clients can repeat a deletion indefinitely, so a
 //! leader charges each one to the shard's [`FullDiskBudget`].
 
-use super::log_writer::LogWriter;
+use super::wal_writer::WalWriter;
 use crate::mailbox::inbox::RETRY_AFTER;
 use crate::replica::apply::CoreMachine;
 use crate::replica::records::fitting_prefix;
@@ -29,7 +29,7 @@ pub(crate) fn deletion_bytes(request: &Request) -> Option<usize> {
 /// Admits a deletion command of `payload_bytes` on a leader with a full disk.
 pub(crate) fn admit_deletion(
     wal: &Wal,
-    writer: &LogWriter,
+    writer: &WalWriter,
     budget: &mut FullDiskBudget,
     now: Monotonic,
     payload_bytes: usize,

@@ -8,7 +8,7 @@
 //! | `catalog_progress` | the settings and the deletion that the catalog requires of the log |
 //! | `fencing` | the check of a fencing token |
 //! | `backpressure`, `deletions` | the writes that wait for room in the WAL; those that a full disk still accepts |
-//! | `log_writer` | the [`LogWriter`], which submits writes to the WAL and defers the messages that depend on them |
+//! | `wal_writer` | the [`WalWriter`], which submits writes to the WAL and defers the messages that depend on them |
 //!
 //! The consensus protocol admits or rejects a proposal based on the state at the end of the log, which may be
 //! uncommitted. A rejection that depends on the log is therefore sent only once that part of the log can no longer
@@ -23,15 +23,16 @@ mod backpressure;
 mod catalog_progress;
 mod deletions;
 mod fencing;
-mod log_writer;
 mod operations;
 mod outcome;
 mod packing;
+mod schema_check;
+mod wal_writer;
 
 pub(crate) use appender::{AppendBatch, Appender, reject_oversized};
 pub(crate) use backpressure::{BATCH_BYTES_TARGET, Blocked};
 pub(crate) use catalog_progress::CatalogProgress;
 pub(crate) use deletions::{admit_deletion, count_up_to_deletion, deletion_bytes, leads_to_deletion};
-pub(crate) use log_writer::{AppendSource, LogWriter, PartitionWal};
 pub(crate) use operations::OperationHandler;
 pub(crate) use outcome::WriteOutcome;
+pub(crate) use wal_writer::{AppendSource, PartitionWal, WalWriter};

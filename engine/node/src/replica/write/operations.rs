@@ -5,8 +5,8 @@
 //! [`WriteOutcome`], and neither writes to the WAL nor responds.
 
 use super::fencing::{check_holder, fencing_token_rejection};
-use super::log_writer::LogWriter;
 use super::outcome::WriteOutcome;
+use super::wal_writer::WalWriter;
 use crate::mailbox::inbox::RETRY_AFTER;
 use crate::replica::apply::AwaitedEntry;
 use crate::replica::ports::ClusterView;
@@ -28,7 +28,7 @@ const TRIM_BREAK_EVEN_BYTES: u64 = 64 << 10;
 pub(crate) struct OperationHandler<'a> {
     pub(crate) id: PartitionId,
     pub(crate) replica: &'a mut Replica,
-    pub(crate) writer: &'a LogWriter,
+    pub(crate) writer: &'a WalWriter,
     pub(crate) wal: &'a Wal,
     pub(crate) full_disk_budget: &'a mut FullDiskBudget,
     pub(crate) cluster: ClusterView<'a>,
@@ -258,7 +258,7 @@ mod tests {
         test(OperationHandler {
             id: ID,
             replica: &mut replica,
-            writer: &LogWriter::new(),
+            writer: &WalWriter::new(),
             wal: &TestWal::default().wal,
             full_disk_budget: &mut FullDiskBudget::default(),
             cluster: ClusterView { tag: 0, catalog: None, granted_tokens: &Default::default() },

@@ -783,7 +783,7 @@ fn appended(offset: u64) -> Reply {
     Reply::Appended {
         offsets: Offsets::new(Offset(offset), 1),
         position,
-        results: tidelog_protocol::RecordResults::missing(tidelog_protocol::NoResult::NoStateMachine),
+        results: tidelog_protocol::RecordResults::missing(tidelog_protocol::NoResultReason::NoStateMachine),
     }
 }
 

@@ -19,8 +19,8 @@ use crate::wal_reader::{self, Record, kind};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::time::Duration;
-use tidelog::internal::request::{Bounds, Page, Records, Start};
-use tidelog::{Appended, NoResult};
+use tidelog::Appended;
+use tidelog::internal::request::{Bounds, NoResultReason, Page, Records, Start};
 use tidelog_types::limits::RESULT_BYTES_MAX;
 use tidelog_types::{AppendOptions, Fence, Offset, OffsetAndEpoch, Offsets, RecoveryEpoch, ResourceId};
 
@@ -310,7 +310,7 @@ impl HistoryChecker {
             let expected = self.expected_result(partition, appended.index.0, offset, commits);
             let is_correct = match &reported {
                 Ok(result) => expected.as_deref() == Some(result),
-                Err(reason) => *reason != NoResult::TooLarge || expected.is_none(),
+                Err(reason) => *reason != NoResultReason::TooLarge.into() || expected.is_none(),
             };
             self.outcomes.results += u64::from(reported.is_ok());
             self.outcomes.without_result += u64::from(reported.is_err() && expected.is_some());

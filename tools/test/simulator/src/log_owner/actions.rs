@@ -149,7 +149,7 @@ async fn alter(owner: &OwnerState, name: &'static str) {
     let node_count = owner.profile.nodes.len() as u64;
     let bytes = Some(owner.between(SIZE_LIMIT_BYTES));
     let change = match owner.below(7) {
-        0 => change.partitions(owner.between((1, PARTITIONS_MAX.into())) as u32),
+        0 => change.partitions(owner.between((1, PARTITIONS_MAX.into())) as u32).force(),
         // With fewer replicas, the only remaining copy might be corrupt.
         1 => change.replicas(owner.between((node_count.min(3), node_count)) as u32),
         2 if owner.profile.state_machines && owner.one_in(2) => {

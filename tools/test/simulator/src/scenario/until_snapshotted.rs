@@ -71,7 +71,7 @@ fn snapshots_remove_nothing_until_log_is_altered() {
         let end = append(s, id);
         let cluster = s.client().handle.cluster();
         snapshot(s, id, s.leader(id));
-        assert!(s.wait(cluster.create_log("kv", LogOptions::until_snapshotted())).is_err());
+        assert!(!s.wait(cluster.create_log("kv", LogOptions::until_snapshotted())).unwrap().is_new());
         assert_start_stays(s, id, Offset(0));
         s.wait(cluster.alter_log("kv", LogChange::new().until_snapshotted(true))).unwrap();
         wait_for_start(s, id, end);

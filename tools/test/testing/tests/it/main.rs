@@ -4,6 +4,7 @@
 mod follower_batches;
 mod power_loss;
 mod state_faults;
+mod typed;
 
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};

@@ -187,6 +187,6 @@ fn leader_with_stalled_state_machine_transfers_leadership() {
     assert_ne!(new_leader, old_leader);
     assert_eq!(
         (cluster.run(append).unwrap().result(), sum_on(&mut cluster, new_leader.0)),
-        (Err(tidelog::NoResult::NotApplied), "2".into())
+        (Err(tidelog::internal::request::NoResultReason::NotApplied.into()), "2".into())
     );
 }

@@ -103,7 +103,7 @@ enum LogWrite {
 
 /// The writing side of one replica.
 #[derive(Debug)]
-pub(crate) struct LogWriter {
+pub(crate) struct WalWriter {
     /// All writes up to this ticket are durable.
     durable_ticket: Ticket,
     deferred_messages: VecDeque<(Ticket, Outgoing<AssertingMessage>)>,
@@ -111,9 +111,9 @@ pub(crate) struct LogWriter {
     blocked_writes: LazyBox<VecDeque<(Ticket, LogWrite)>>,
 }
 
-impl LogWriter {
-    pub(crate) fn new() -> LogWriter {
-        LogWriter {
+impl WalWriter {
+    pub(crate) fn new() -> WalWriter {
+        WalWriter {
             durable_ticket: Ticket(0),
             deferred_messages: VecDeque::new(),
             blocked_writes: LazyBox::default(),
@@ -412,7 +412,7 @@ mod tests {
 
     #[test]
     fn message_is_deferred_until_its_ticket_is_durable() {
-        let mut writer = LogWriter::new();
+        let mut writer = WalWriter::new();
         writer.defer(Ticket(1), reply(1));
         writer.defer(Ticket(2), reply(2));
         assert_eq!(writer.pop_sendable(), None);
@@ -422,7 +422,7 @@ mod tests {
 
     #[test]
     fn deferred_reply_is_replaced_only_when_superseded() {
-        let mut writer = LogWriter::new();
+        let mut writer = WalWriter::new();
         [1, 3, 2].into_iter().for_each(|matched| writer.defer(Ticket(1), reply(matched)));
         writer.on_durable(Ticket(1));
         assert_eq!(std::iter::from_fn(|| writer.pop_sendable()).collect::<Vec<_>>(), [reply(3), reply(2)]);
@@ -433,7 +433,7 @@ mod tests {
         let mut test_wal = TestWal::default();
         let mut outbox = Outbox::default();
         let log = &mut PartitionWal::new(&mut test_wal.wal, &mut outbox, 0, ID);
-        let mut writer = LogWriter::new();
+        let mut writer = WalWriter::new();
         let records = |index| entry_range(index, index).buffers.remove(0);
         let writes = [
             LogWrite::HardState { generation: Generation(1), vote: None },
@@ -448,7 +448,7 @@ mod tests {
 
     #[test]
     fn acknowledgement_is_sent_only_after_its_ticket_is_durable() {
-        let mut writer = LogWriter::new();
+        let mut writer = WalWriter::new();
         let mut peers = TestPeers::default();
         let replica = follower(|_| {});
         writer.on_durable(Ticket(1));
