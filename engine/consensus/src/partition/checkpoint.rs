@@ -250,6 +250,10 @@ mod tests {
         loaded.retry_corrupt();
         let corrupt = (1..=6).filter(|index| loaded.log.corruption().contains(Index(*index)));
         assert_eq!((corrupt.collect::<Vec<_>>(), loaded.log.suspect_entries()), (vec![3, 5, 6], 1));
+
+        loaded.still_corrupt(range(4, 5));
+        let corrupt = (1..=6).filter(|index| loaded.log.corruption().contains(Index(*index)));
+        assert_eq!((corrupt.collect::<Vec<_>>(), loaded.log.suspect_entries()), (vec![3, 4, 5, 6], 1));
     }
 
     #[test]

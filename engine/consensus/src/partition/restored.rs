@@ -344,6 +344,18 @@ impl RestoredState {
         self.log.clear_known_corruption();
     }
 
+    /// Undoes [`Self::retry_corrupt`] for entries that the WAL cannot try to read, because it knows no copy of them.
+    pub fn still_corrupt(&mut self, range: CorruptRange) {
+        for index in (range.first.0..=range.last.0).map(Index) {
+            // An entry that has stayed corrupt keeps its details, such as being suspect.
+            if self.log.generation_at(index) == Some(range.generation)
+                && !self.log.corruption().contains(index)
+            {
+                self.log.mark_corrupt(index, index);
+            }
+        }
+    }
+
     /// Replays the WAL's evidence that a crash has torn these suspect entries. It follows all entries that reached the
     /// disk in that crash, and holds until another entry is appended.
     pub fn torn_range(&mut self, range: CorruptRange) {

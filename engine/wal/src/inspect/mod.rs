@@ -264,6 +264,9 @@ impl Replay for CorruptEntries {
         self.remove_range(partition, meta.position.index, meta.position.index);
     }
     fn checkpoint(&mut self, _: PartitionId, _: &[u8]) {}
+    fn still_corrupt(&mut self, partition: PartitionId, first: Index, last: Index, _: Generation) {
+        self.ranges.entry(partition).or_default().push((first, last, false));
+    }
     fn high_water(&mut self, _: PartitionId, _: Index) {}
     fn low_water(&mut self, partition: PartitionId, first: Index) {
         self.remove_range(partition, Index::ZERO, first.prev());

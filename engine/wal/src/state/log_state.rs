@@ -83,6 +83,9 @@ impl ReplayedState {
             log.refs.iter().for_each(|segment_ref| self.files.add_ref(segment_ref, false));
             log.trim(log.low_water, &mut self.files);
             replay.checkpoint(id, &state);
+            for span in log.spans.iter().filter(|span| span.is_corrupt()) {
+                replay.still_corrupt(id, span.first.max(log.low_water), span.last(), span.generation);
+            }
             self.partitions.insert(id, log);
         }
         for base in Vec::from_iter(self.files.iter_from(Lsn(0)).map(|(base, _)| base)) {

@@ -37,6 +37,11 @@ pub trait Replay {
     /// The state of a partition, as the caller of [`crate::Wal::flush_with_checkpoint`] saved it in a checkpoint. All
     /// partitions of the checkpoint are reported first, followed by only the records after it.
     fn checkpoint(&mut self, partition: PartitionId, state: &[u8]);
+    /// Entries for which the checkpoint has no location, because an earlier recovery found no intact copy. This follows
+    /// the partition's [state](Self::checkpoint). The scrubber cannot find such entries again.
+    fn still_corrupt(&mut self, partition: PartitionId, first: Index, last: Index, generation: Generation) {
+        let _ = (partition, first, last, generation);
+    }
     /// A new low-water mark at `first`.
     fn low_water(&mut self, partition: PartitionId, first: Index) {
         let _ = (partition, first);

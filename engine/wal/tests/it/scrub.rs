@@ -458,6 +458,34 @@ fn corrupt_checkpoint_is_replaced_proactively() {
     repair_and_check(&mut harness, "a checkpoint");
 }
 
+/// Regression: the scrubber skips entries that a recovery has given up. After one more restart nothing reported them,
+/// so they were never repaired.
+#[test]
+fn entries_that_a_recovery_has_lost_are_reported_again_from_a_checkpoint() {
+    let options = Options { scrub_rate: 0, ..scrub_options() };
+    let mut harness = long_wal(&options);
+    (0..4).for_each(|_| {
+        harness.append_entry(0, b"after the last checkpoint").unwrap();
+        harness.wait_until_durable();
+    });
+    harness.close();
+    let all_batches = batches(&mut harness);
+    let batch = all_batches.iter().filter(|batch| batch.kinds == [RecordKind::Data]).nth_back(2).unwrap();
+    harness.world.flip_bit(NODE, &batch.file, batch.offset + 128 + 9);
+    harness.open().unwrap();
+    let lost = std::mem::take(&mut harness.lost);
+    assert_eq!(lost.len(), 1);
+
+    let checkpoints_before = harness.wal().stats().checkpoints;
+    while harness.wal().stats().checkpoints < checkpoints_before + 2 {
+        harness.append_entry(1, &[1; 6000]).unwrap();
+        harness.wait_until_durable();
+    }
+    harness.close();
+    harness.open().unwrap();
+    assert_eq!(harness.lost, lost);
+}
+
 #[test]
 fn hard_state_in_corrupt_batch_is_rewritten() {
     let options = scrub_options();

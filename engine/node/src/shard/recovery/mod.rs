@@ -193,6 +193,11 @@ impl Replay for ReplayCollector {
             Err(error) => _ = self.load_errors.insert(partition, error.to_string()),
         }
     }
+    fn still_corrupt(&mut self, partition: PartitionId, first: Index, last: Index, generation: Generation) {
+        if let Some(restored) = self.partitions.get_mut(&partition) {
+            restored.still_corrupt(CorruptRange { first, last, generation });
+        }
+    }
     fn created(&mut self, partition: PartitionId, origin: Option<&[u8]>) {
         self.state_mut(partition); // registers the partition, even if no other record follows
         self.origins.extend(origin.and_then(PartitionOrigin::decode).map(|(origin, _)| (partition, origin)));

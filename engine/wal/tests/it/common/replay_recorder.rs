@@ -121,6 +121,12 @@ impl Replay for ReplayRecorder {
             self.high_water_marks.insert(partition.0, high_water);
         }
     }
+    fn still_corrupt(&mut self, partition: PartitionId, first: Index, last: Index, generation: Generation) {
+        for index in first.0..=last.0 {
+            assert_eq!(self.state[&partition.0].position(index).generation, generation);
+            self.lost.insert((partition.0, index), false);
+        }
+    }
     fn high_water(&mut self, partition: PartitionId, mark: Index) {
         self.high_water_marks.insert(partition.0, mark.0);
         assert!(
