@@ -332,6 +332,21 @@ impl FaultAtlas {
         entries
     }
 
+    /// Returns the partitions whose newest hard state on a disk is in a corrupt batch, as (node, partition).
+    pub(crate) fn unrepaired_hard_states(&self, world: &World, checkers: &Checkers) -> Vec<(u64, u64)> {
+        let mut partitions = Vec::new();
+        for (shard, disk) in checkers.disks() {
+            let corrupt = disk.logs().filter(|(_, log)| {
+                !log.dropped
+                    && self.is_batch_corrupt(shard, log.hard_state_lsn)
+                    && disk.has_batch(log.hard_state_lsn)
+                    && segment_file(world, shard, log.hard_state_lsn).is_some()
+            });
+            partitions.extend(corrupt.map(|(partition, _)| (shard.0, partition)));
+        }
+        partitions
+    }
+
     /// Returns the LSNs of the corrupt batches of a WAL.
     pub(crate) fn corrupt_batches(&self, shard: NodeShard) -> BTreeSet<u64> {
         self.corrupt_batches.get(&shard).cloned().unwrap_or_default()

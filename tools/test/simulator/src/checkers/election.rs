@@ -105,6 +105,12 @@ impl ElectionChecker {
         ElectionChecker { single_node: true, ..ElectionChecker::default() }
     }
 
+    /// Returns how many of these generations have had a leader in a partition.
+    pub(crate) fn count_leaders(&self, partition: u64, generations: std::ops::Range<u64>) -> u64 {
+        let is_counted = |generation: &u64| self.leaders.contains_key(&(partition, *generation));
+        generations.filter(is_counted).count() as u64
+    }
+
     /// Returns the highest generation that has had a leader in a partition, and that leader.
     pub(crate) fn latest_leader(&self, partition: u64) -> Option<(u64, u64)> {
         let mut leaders = self.leaders.range((partition, 0)..=(partition, u64::MAX));

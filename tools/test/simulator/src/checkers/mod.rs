@@ -327,6 +327,12 @@ impl Checkers {
         self.elections.latest_leader(partition).map(|(_, node)| node)
     }
 
+    /// Returns how often a partition's leader has changed from one generation to a later one. An election that has
+    /// failed is no change, unless it is the last, because a leader is then still to be elected.
+    pub(crate) fn leader_changes(&self, partition: u64, (from, to): (u64, u64)) -> u64 {
+        self.elections.count_leaders(partition, from + 1..to) + u64::from(to > from)
+    }
+
     /// Returns the index of the last entry of a partition that is known to be committed.
     pub(crate) fn committed_index(&self, partition: u64) -> u64 {
         self.commits.len(partition)

@@ -122,7 +122,9 @@ fn check_trial(
         format!("{name}: an append has failed: {measurement:?}")
     })?;
     for (partition, generation) in generations(&run.testbed) {
-        let changes = generation - generations_before.get(&partition).copied().unwrap_or(generation);
+        // Seed 42050: the successor of a single handover may need a second election.
+        let generation_before = generations_before.get(&partition).copied().unwrap_or(generation);
+        let changes = run.testbed.checkers.leader_changes(partition, (generation_before, generation));
         ensure(67, changes <= changes_max.max(u64::from(was_blocked(&partition))), || {
             format!("{name}: partition {partition} has changed its leader {changes} times in {duration:?}")
         })?;

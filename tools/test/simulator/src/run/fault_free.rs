@@ -159,6 +159,8 @@ pub(super) fn wait_for_repairs(run: &mut Run) -> CheckResult {
             unrepaired_entries.into_iter().partition(is_repairable);
         let checkpoints = run.testbed.atlas.corrupt_checkpoints(&run.testbed.checkers);
         let headers = run.testbed.atlas.corrupt_headers(&run.testbed.world);
+        // Seed 41214: a run ended before the scrubber had reached a batch that held a hard state and no entry.
+        let hard_states = run.testbed.atlas.unrepaired_hard_states(&run.testbed.world, &run.testbed.checkers);
         unrepairable_entries
             .extend(run.testbed.cluster.corrupt_entries().into_iter().filter(|entry| !is_repairable(entry)));
         // A file with an entry that no replica can repair cannot be replaced.
@@ -174,7 +176,7 @@ pub(super) fn wait_for_repairs(run: &mut Run) -> CheckResult {
         files.retain(|(shard, _)| unrepairable_entries.iter().all(|(node, ..)| *node != shard.0));
         let are_entries_repaired = detected_corruption.is_empty() && repairable_entries.is_empty();
         let are_files_rewritten = checkpoints.is_empty() && headers.is_empty() && files.is_empty();
-        if are_entries_repaired && are_files_rewritten {
+        if are_entries_repaired && are_files_rewritten && hard_states.is_empty() {
             run.testbed.lost_entries = unrepairable_entries;
             return Ok(());
         }
@@ -188,7 +190,8 @@ pub(super) fn wait_for_repairs(run: &mut Run) -> CheckResult {
                 18,
                 format!(
                     "(node, partition, corrupt entries) {detected_corruption:?} are known and not repaired; {} entries are in corrupt ranges: {examples:?}; \
-                     corrupt checkpoints (node, position) {checkpoints:?} are still referenced; the headers {headers:?} and the files {files:?} have not been rewritten",
+                     corrupt checkpoints (node, position) {checkpoints:?} are still referenced; the headers {headers:?}, the \
+                     hard states {hard_states:?} and the files {files:?} have not been rewritten",
                     repairable_entries.len()
                 ),
             );
