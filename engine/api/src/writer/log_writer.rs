@@ -1,5 +1,6 @@
 //! [`LogWriter`]: a shared writer for each partition of a log, which is replaced when it terminates.
 
+use super::protocol::PROBABLY_TOO_LARGE;
 use super::{Writer, WriterOptions};
 use crate::typed::{Schema, TypedLog};
 use crate::{Error, Log, Pending};
@@ -18,7 +19,7 @@ use tidelog_types::BatchHead;
 ///   once.
 /// - **Failure.** A permanent rejection, or the [timeout](WriterOptions::timeout), fails the sends that are waiting in
 ///   that partition. Unlike a [`Writer`], this writer then accepts further sends, so a failed record can leave a gap
-///   among the records of its key.
+///   among the records of its key. A record that exceeds the size limit in [`Log::info`] fails alone.
 ///
 /// # After an unknown outcome
 /// A send fails with [`Error::Unknown`] if the writer gives up while the record may be in the log. The writer does not
@@ -106,6 +107,12 @@ impl LogWriter {
         version: u16,
         to_batch: impl Fn() -> Batch,
     ) -> Result<Pending<Appended>, Error> {
+        // The limit may have changed since the log was opened, so the partition decides.
+        let (head, payload) = records;
+        let bytes_max = self.log().info().settings.record_bytes_max as usize;
+        let is_too_large =
+            payload.len() > bytes_max && head.records(payload).any(|record| record.len() > bytes_max);
+        let version = if is_too_large { PROBABLY_TOO_LARGE } else { version };
         // A send may run the wakers of other sends, which may send again, so it must not hold the lock.
         let mut writer = self
             .0

@@ -47,6 +47,10 @@ const CLOSE_STALE_TAG: u64 = u64::MAX - 1;
 /// The maximum number of times that an acknowledged entry is resent only to fetch its result.
 const RESULT_RETRIES_MAX: u32 = 16;
 
+/// The version for records that the partition will probably reject for their size. It never counts as accepted, so they
+/// always get an entry of their own.
+pub(super) const PROBABLY_TOO_LARGE: u16 = u16::MAX;
+
 /// A session of a terminated writer, with the key that closes it.
 pub(super) type StaleSession = (SessionKey, SessionId);
 
@@ -605,11 +609,12 @@ impl WriterProtocol {
             return;
         }
         let error = error.clone();
-        let is_too_new = matches!(
-            error.rejection(),
-            Some(RequestError::Invalid { reason: InvalidReason::NewerVersion, .. })
-        );
-        if is_too_new
+        let fails_only_its_entry = match error.rejection() {
+            Some(RequestError::Invalid { reason: InvalidReason::NewerVersion, .. }) => true,
+            Some(RequestError::TooLarge { .. }) => self.unacked[0].pack.new_version == PROBABLY_TOO_LARGE,
+            _ => false,
+        };
+        if fails_only_its_entry
             && self.unacked.len() == 1
             && let Some(entry) = self.unacked.pop_front_if(|entry| !entry.in_doubt)
         {
@@ -635,7 +640,9 @@ impl WriterProtocol {
             return false;
         };
         self.unacked_bytes -= pack.buffer_cost;
-        self.accepted_version = self.accepted_version.max(pack.new_version);
+        if pack.new_version != PROBABLY_TOO_LARGE {
+            self.accepted_version = self.accepted_version.max(pack.new_version);
+        }
         (self.end, self.recovery_epoch, self.first_sequence) =
             (Some(appended.end()), appended.end().recovery_epoch, self.first_sequence + 1);
         self.report_outcome(&pack, Ok(appended));

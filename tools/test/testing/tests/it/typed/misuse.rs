@@ -128,6 +128,17 @@ fn oversized_reply_says_that_the_command_was_applied() {
     assert!(matches!(answer, Err(Error::Rejected(RequestError::TooLarge { .. }))), "{answer:?}");
 }
 
+/// Regression: the commands around it failed too, with an error that said that they were too large.
+#[test]
+fn oversized_command_fails_alone() {
+    let Deployment { mut cluster, .. } = Deployment::new([VERSION_1; 3]);
+    let options = LogOptions::until_trimmed().record_bytes_max(1000);
+    let writer = cluster.run(cluster.client().cluster().create_log("limited", options)).unwrap().writer();
+    let sends = [10, 2000, 1000, 1001, 10].map(|bytes| writer.send("key", vec![0; bytes]));
+    let offsets = sends.map(|send| cluster.run(send).ok().map(|appended| appended.offsets.start.0));
+    assert_eq!(offsets, [Some(0), None, Some(1), None, Some(2)]);
+}
+
 /// Regression: such a query succeeded only while the node had a replica.
 #[test]
 fn oversized_query_fails_on_a_node_with_a_replica_too() {
