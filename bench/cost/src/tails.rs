@@ -45,6 +45,7 @@ impl Tails {
             from: self.next.into(),
             to: None,
             bytes_max: RESPONSE_BYTES_MAX,
+            is_strict: false,
             consistency: ConsistencyLevel::Local,
             wait_policy: WaitPolicy { time: LONG_POLL_TIMEOUT, until: Until::FirstRecord },
         });

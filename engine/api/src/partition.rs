@@ -221,6 +221,7 @@ impl Partition {
                 from,
                 to,
                 bytes_max,
+                is_strict: false,
                 consistency,
                 wait_policy,
             }),

@@ -36,6 +36,11 @@ impl DiskUsage {
         DiskUsage { total_bytes, size_bytes, used_percent: percent.min(100) as u8, is_full: false }
     }
 
+    /// The bytes by which the node's replicas could still grow.
+    pub fn free_bytes(&self) -> u64 {
+        if self.is_full { 0 } else { self.size_bytes / 100 * 100u64.saturating_sub(self.used_percent.into()) }
+    }
+
     /// Whether this usage differs enough from the previously reported one to be reported. A decrease must be at least
     /// two percentage points, so that a usage that hovers around a boundary is not reported again and again. The sizes
     /// must change by more than a sixteenth.

@@ -92,6 +92,13 @@ pub struct RecordView<'a> {
     pub(crate) body: &'a Bytes,
 }
 
+impl RecordView<'_> {
+    /// The bytes of the record's key, value and headers.
+    pub fn content_bytes(&self) -> usize {
+        self.key.map_or(0, <[u8]>::len) + self.value.map_or(0, <[u8]>::len) + self.headers.len()
+    }
+}
+
 impl From<RecordView<'_>> for KafkaRecord {
     fn from(RecordView { timestamp_ms, key, value, headers, body }: RecordView<'_>) -> KafkaRecord {
         let to_bytes = |part| body.slice_ref(part);

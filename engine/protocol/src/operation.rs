@@ -5,7 +5,7 @@
 use core::time::Duration;
 use serde::{Deserialize, Serialize};
 use tidelog_types::{
-    Authority, CarriedSet, Compaction, CursorName, Fence, LogSettings, NodeId, Offset, OffsetAndEpoch,
+    Authority, Compaction, CompactionState, CursorName, Fence, LogSettings, NodeId, Offset, OffsetAndEpoch,
     PackedName, RecoveryEpoch, ReplicatedMs, SessionId, SessionKey,
 };
 
@@ -163,10 +163,14 @@ pub struct Description {
     /// process.
     #[serde(skip)]
     pub time: Option<ReplicatedMs>,
-    /// The entries that hold the first records of a compacted log. Like `time`, this is not sent over the network.
+    /// The state of compaction. Like `time`, this is not sent over the network.
     #[doc(hidden)]
     #[serde(skip)]
-    pub carried: Option<CarriedSet>,
+    pub compaction: CompactionState,
+    /// The bytes that the disks allow a compaction cycle to append from now on. They are not sent over the network.
+    #[doc(hidden)]
+    #[serde(skip)]
+    pub cycle_room_bytes: u64,
     /// The open sessions of Kafka producers, ordered by key. Like `time`, they are not sent over the network.
     #[doc(hidden)]
     #[serde(skip)]

@@ -144,6 +144,7 @@ pub enum Export {
 ///     from: Start::First,
 ///     to: None,
 ///     bytes_max: 1 << 20,
+///     is_strict: false,
 ///     consistency: ConsistencyLevel::Linearizable,
 ///     wait_policy: Default::default(),
 /// });
@@ -229,6 +230,10 @@ pub enum Read {
         /// The maximum bytes of entries in the response. The response holds at least one entry, however large that
         /// entry is.
         bytes_max: u32,
+        /// Whether to fail with [`TooLarge`](crate::RequestError::TooLarge), which has the size that is needed, instead
+        /// of exceeding `bytes_max`. This is not sent over the network, so it applies only within a node's process.
+        /// A long poll ignores it.
+        is_strict: bool,
         /// How fresh the read must be.
         consistency: ConsistencyLevel,
         /// How long the node may keep the read waiting, and for what.

@@ -13,8 +13,8 @@ use serde::{Deserialize, Serialize};
 pub struct Carried {
     /// The offsets that the entry covers. Its payload has the surviving records among them.
     pub offsets: Offsets,
-    /// The random number of the cycle that wrote the entry.
-    pub cycle: u64,
+    /// The cycle that wrote the entry, as of this entry.
+    pub cycle: Cycle,
     /// No record in this entry, or in an earlier entry of the cycle, was appended after this time. In the last entry of
     /// a cycle, that also holds for the records that were dropped.
     pub newest: ReplicatedMs,
@@ -22,18 +22,45 @@ pub struct Carried {
     pub batch_bytes: u32,
 }
 
+/// What another leader needs to know to continue a cycle. Every carried entry has it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Cycle {
+    /// The random number that identifies the cycle.
+    pub number: u64,
+    /// The offset at which the cycle's set will end. It is 0 in an entry from a backup of version 0.3.
+    pub end: Offset,
+    /// The time since which the oldest tombstone in the cycle's entries so far has been carried, or 0 if there is none.
+    /// It may be [`Cycle::WHEN_ENDED`].
+    pub oldest_tombstone: ReplicatedMs,
+}
+
+impl Cycle {
+    /// Stands for the time at which a cycle ends, which is not known yet when its entries are written.
+    pub const WHEN_ENDED: ReplicatedMs = ReplicatedMs(u64::MAX);
+}
+
 impl Carried {
     /// The most offsets that one entry covers. A Kafka batch has 31 bits for the distance between two offsets.
     pub const OFFSETS_MAX: u64 = 1 << 30;
 
     pub(crate) fn extension(self) -> Extension {
-        let Carried { offsets, cycle, newest, batch_bytes } = self;
-        Extension([offsets.start.0, offsets.end.0, cycle, newest.0, batch_bytes.into(), 0, 0])
+        let Carried { offsets, cycle: Cycle { number, end, oldest_tombstone }, newest, batch_bytes } = self;
+        Extension([
+            offsets.start.0,
+            offsets.end.0,
+            number,
+            newest.0,
+            batch_bytes.into(),
+            end.0,
+            oldest_tombstone.0,
+        ])
     }
 
     /// The inverse of `extension`. Returns `None` if the words are invalid.
     pub(crate) fn decode(extension: &Extension) -> Option<Carried> {
-        let [start, end, cycle, newest, batch_bytes, 0, 0] = extension.0 else { return None };
+        let [start, end, number, newest, batch_bytes, cycle_end, oldest_tombstone] = extension.0;
+        let cycle =
+            Cycle { number, end: Offset(cycle_end), oldest_tombstone: ReplicatedMs(oldest_tombstone) };
         let offsets = Offsets { start: Offset(start), end: Offset(end) };
         let batch_bytes = batch_bytes.try_into().ok()?;
         let offsets_max = if batch_bytes == 0 { 1 } else { Carried::OFFSETS_MAX };
@@ -73,6 +100,21 @@ impl CarriedSet {
             oldest_tombstone: ReplicatedMs(oldest_tombstone),
         })
     }
+}
+
+/// The state of a partition's compaction, as its leader sees it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct CompactionState {
+    /// The entries that hold the log's first records.
+    pub set: Option<CarriedSet>,
+    /// The time at which the set's cycle ended.
+    pub compacted_at: ReplicatedMs,
+    /// The last entry of a cycle that has begun and can still end. No other cycle may begin meanwhile.
+    pub open: Option<Carried>,
+    /// The stored size of that cycle's entries, or 0.
+    pub open_bytes: u64,
+    /// The lowest offset at which a new cycle may end. A cycle that reaches it releases all earlier carried entries.
+    pub end_min: Offset,
 }
 
 /// The request that ends a cycle, and makes its carried entries the log's set.

@@ -124,6 +124,7 @@ branches! {
     ReplicaDormant: "replica: dormant, because its origin is lost",
     ReplicaAdded: "replica: added to a node",
     RemovedLogDeleted: "replica: its log is deleted after its removal",
+    CycleOutOfSpace: "compaction: the disks have no room for an entry of a cycle",
     PartitionDropped: "replica: dropped with its deleted log",
     StopTransferredLeadership: "shutdown: all leaderships are transferred",
     StopAsLeader: "shutdown: a node stops while it is still a leader",

@@ -33,7 +33,7 @@ mod slots;
 
 pub use address::{Address, InvalidAddress};
 pub use batch::{BatchError, BatchHead, BatchRecords, frame_record, frame_records, framed_bytes};
-pub use carried::{Carried, CarriedSet, Compaction};
+pub use carried::{Carried, CarriedSet, Compaction, CompactionState, Cycle};
 pub use checksum::{CHECKSUM_NEUTRAL, checksum};
 pub use clock::{Clock, Monotonic, ReplicatedMs, SLEW_DIVISOR, WallMs};
 pub use conditions::{AppendOptions, Authority, Fence, ResourceId};

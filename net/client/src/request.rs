@@ -152,6 +152,7 @@ impl ClientRequest {
             from,
             to,
             bytes_max,
+            is_strict: false,
             consistency,
             wait_policy,
         }))

@@ -7,8 +7,8 @@ use crate::wire::messages::produce::RecordError;
 use crate::wire::{Code, Rejection, put_varint};
 use bytes::{Buf, BufMut, Bytes};
 use tidelog_node::Batch;
-use tidelog_protocol::Records;
 use tidelog_protocol::kafka::{KafkaBatch, KafkaBatchError};
+use tidelog_protocol::{Records, carried};
 use tidelog_types::record::{record_bytes, records_in_buffers};
 use tidelog_types::{BatchHead, RecordHeader, RecordKind, checksum};
 
@@ -16,6 +16,8 @@ use tidelog_types::{BatchHead, RecordHeader, RecordKind, checksum};
 pub(crate) const FRAMING_BYTES: usize = 21;
 /// The position of the max timestamp field in a payload.
 const MAX_TIMESTAMP_RANGE: std::ops::Range<usize> = 14..22;
+/// The position of the number of records in a payload.
+const RECORD_COUNT_RANGE: std::ops::Range<usize> = 36..40;
 /// Kafka's code for zstd in the low three bits of a batch's attributes.
 const ZSTD: u8 = 4;
 /// The size of the base offset and the length field, which a batch's length does not include.
@@ -93,11 +95,13 @@ pub(crate) fn validate(
         return Err(invalid("a batch with a producer ID must have a producer epoch and a sequence number"));
     }
     let mut largest_value_bytes = 0;
+    let mut largest_record_bytes = 0;
     let mut max_ms = i64::MIN;
     let decoded_bytes = batch
         .visit(|index, record| {
             max_ms = max_ms.max(record.timestamp_ms);
             largest_value_bytes = largest_value_bytes.max(record.value.map_or(0, <[u8]>::len));
+            largest_record_bytes = largest_record_bytes.max(record.content_bytes());
             if let (None, Some(errors)) = (record.key, &mut keyless_records)
                 && errors.len() < total_bytes / size_of::<RecordError>()
             {
@@ -107,6 +111,10 @@ pub(crate) fn validate(
         .map_err(to_rejection)?;
     if largest_value_bytes > bytes_max {
         return Err(too_large());
+    } else if largest_record_bytes > carried::RECORD_BYTES_MAX {
+        // Any topic may be compacted later, and such a record could then stop its compaction.
+        let reason = format!("a record's key, value and headers exceed {} bytes", carried::RECORD_BYTES_MAX);
+        return Err(Code::MESSAGE_TOO_LARGE.with_message(reason));
     } else if keyless_records.is_some_and(|errors| !errors.is_empty()) {
         return Err(invalid("every record in a compacted topic must have a key"));
     }
@@ -145,6 +153,17 @@ pub(crate) fn data_entries(response: &Records) -> Result<Vec<(RecordHeader, Byte
         }
     }
     Ok(entries)
+}
+
+/// The number of records in a data entry or a carried entry.
+pub(crate) fn record_count(header: &RecordHeader, payload: &[u8]) -> u32 {
+    match header.carried() {
+        None => header.batch.count,
+        Some(carried) if carried.batch_bytes == 0 => 1,
+        Some(_) => {
+            payload.get(RECORD_COUNT_RANGE).and_then(|mut count| count.try_get_u32().ok()).unwrap_or(0)
+        }
+    }
 }
 
 /// Appends an entry to `out` as one Kafka record batch. An entry in Kafka's format keeps its producer's CRC, which the

@@ -2,6 +2,7 @@
 
 use crate::auto_creation::AutoCreation;
 use crate::brokers::Brokers;
+use crate::compaction::CreateScratchFile;
 use crate::coordinator::Coordinators;
 use crate::failed_batches::FailedBatches;
 use crate::handshakes::Handshakes;
@@ -99,9 +100,9 @@ impl Gateway {
     }
 
     /// Compacts the topics that this node leads. The future never completes. It decompresses whole batches without
-    /// yielding, so it should have a thread of its own.
-    pub fn compact(&self) -> LocalBoxFuture<'_, ()> {
-        Box::pin(crate::compaction::run(&self.node))
+    /// yielding, and blocks on the files from `create_file`, so it should have a thread of its own.
+    pub fn compact(&self, create_file: CreateScratchFile) -> LocalBoxFuture<'_, ()> {
+        Box::pin(crate::compaction::run(&self.node, create_file))
     }
 
     /// Locks the gate, which stores each client's permissions and its usage of memory and CPU time. The gate is first

@@ -57,6 +57,7 @@ mod users;
 pub mod wire;
 
 pub use channel::Socket;
+pub use compaction::{CreateScratchFile, ScratchFile};
 pub use coordinator::records::{
     Commit, Membership, StoredGroup, StoredMember, partition_of_group, read_groups,
 };

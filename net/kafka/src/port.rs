@@ -1,5 +1,6 @@
 //! [`Port`] runs a gateway on real threads and TCP sockets.
 
+use crate::compaction::ScratchFile;
 use crate::{Gateway, Listener, Socket, Time};
 use bytes::BytesMut;
 use futures_channel::mpsc;
@@ -7,6 +8,8 @@ use futures_util::future::{LocalBoxFuture, select};
 use futures_util::{StreamExt, ready};
 use std::io::{self, IoSlice};
 use std::net::{SocketAddr, ToSocketAddrs};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -124,7 +127,9 @@ impl Port {
             )?;
         }
         let compactor = Arc::clone(&gateway);
-        spawn("kafka-compact", engine, Box::new(move || Box::pin(async move { compactor.compact().await })))?;
+        let data_dir = self.config.node.data_dir.clone();
+        let compact = async move || compactor.compact(Box::new(move || create_scratch_file(&data_dir))).await;
+        spawn("kafka-compact", engine, Box::new(move || Box::pin(compact())))?;
         spawn("kafka-groups", engine, Box::new(move || Box::pin(async move { gateway.run().await })))?;
         for (listener, socket) in self.listeners.clone() {
             let acceptor = tokio::runtime::Builder::new_current_thread().build()?;
@@ -183,6 +188,12 @@ fn spawn(
         }
     };
     std::thread::Builder::new().name(name.into()).spawn(run).map(drop)
+}
+
+/// Creates a file without a name, so that not even a crash leaves it behind.
+fn create_scratch_file(dir: &Path) -> io::Result<Box<dyn ScratchFile>> {
+    let mut options = std::fs::File::options();
+    Ok(Box::new(options.read(true).write(true).mode(0o600).custom_flags(libc::O_TMPFILE).open(dir)?))
 }
 
 async fn serve(gateway: Arc<Gateway>, (listener, socket, remote): Accepted) {

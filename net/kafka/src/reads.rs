@@ -9,11 +9,30 @@ use tidelog_types::limits::APPEND_BYTES_MAX;
 /// The timeout of a read, which may have to wait for a quorum or for the disk.
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Reads the records that exist now, without waiting for new ones.
+/// Reads the records that exist now, without waiting for new ones. The first entry is returned whatever its size.
 pub(crate) fn read(
     partition: &Partition,
     from: Start,
     bytes_max: usize,
+    consistency: ConsistencyLevel,
+) -> Pending<Box<Records>> {
+    submit(partition, from, (bytes_max, false), consistency)
+}
+
+/// Like [`read`], but fails with `TooLarge` instead of exceeding `bytes_max`, unless that is the size of any entry.
+pub(crate) fn read_within(
+    partition: &Partition,
+    from: Start,
+    bytes_max: usize,
+    consistency: ConsistencyLevel,
+) -> Pending<Box<Records>> {
+    submit(partition, from, (bytes_max, bytes_max < APPEND_BYTES_MAX), consistency)
+}
+
+fn submit(
+    partition: &Partition,
+    from: Start,
+    (bytes_max, is_strict): (usize, bool),
     consistency: ConsistencyLevel,
 ) -> Pending<Box<Records>> {
     let bytes_max = bytes_max.clamp(1, APPEND_BYTES_MAX) as u32;
@@ -22,6 +41,7 @@ pub(crate) fn read(
         from,
         to: None,
         bytes_max,
+        is_strict,
         consistency,
         wait_policy: WaitPolicy::of(READ_TIMEOUT),
     });

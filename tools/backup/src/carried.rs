@@ -55,7 +55,7 @@ impl SetCopy {
         if set.end > bounds.end {
             return Err(remote.compacted_error(set.end));
         }
-        let (Carried { cycle, .. }, _) = read_entry(remote, set, start).await?;
+        let cycle = read_entry(remote, set, start).await?.0.cycle.number;
         let fingerprint = Fingerprint::from_cycle(cycle, &uploader.public_keys());
         let stored_files =
             files.iter().filter_map(SetFile::parse).filter(|file| file.fingerprint == fingerprint).collect();
@@ -123,7 +123,7 @@ impl SetCopy {
         let mut offsets = Offsets::new(from, 0);
         let newest = loop {
             let (carried, entry) = read_entry(remote, self.set, offsets.end).await?;
-            if carried.cycle != self.cycle {
+            if carried.cycle.number != self.cycle {
                 return Err(remote.compacted_error(self.set.end));
             }
             uploader.throttle(entry.bytes.len()).await;

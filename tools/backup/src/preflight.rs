@@ -251,7 +251,7 @@ pub(crate) async fn check_files(store: &Store, plan: &Plan, progress: &dyn Progr
                     && is_last == ((headers[0].payload_len as usize) < Import::CHUNK_BYTES)
             }
             (Control::Carried(carried), _) => {
-                saved.carried.as_ref().is_some_and(|set| set.cycle == carried.cycle)
+                saved.carried.as_ref().is_some_and(|set| set.cycle == carried.cycle.number)
             }
             // A chunk must have an entry boundary at the step's end, and neither timestamps nor recovery epochs may go
             // back from the previous chunk.

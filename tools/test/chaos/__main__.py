@@ -6,7 +6,7 @@ sys.dont_write_bytecode = True
 import rig
 from backups import backup, backup_reads, pruning
 from commands import proxy, replace, tails
-from compaction import compaction, streams_restore
+from compaction import compacted_gaps, compaction, streams_restore
 from consumers import waiting_consumers
 from faults import cuts, hang, levels, mix, restarts, selftest, shards, stops, upgrade
 from fleet import brakes, hosts
@@ -25,5 +25,5 @@ from together import together
 from trust import trust
 
 WITH_TLS = [selftest, mix, cuts, stops, restarts, upgrade, hang, gray, levels, shards, replace, tails, members, backup, connections]
-WITH_CONTROL = [migration, logins, compaction, streams_restore, old_timestamps]
+WITH_CONTROL = [migration, logins, compaction, compacted_gaps, streams_restore, old_timestamps]
 rig.main(__doc__, [*WITH_TLS, proxy, remote_wal, pruning, backup_reads, monitoring, storage, hosts, brakes, trust, kafka, kcat, python_example, clients, pipelines, suite, *WITH_CONTROL, waiting_consumers, together], WITH_TLS)

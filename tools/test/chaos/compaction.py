@@ -8,7 +8,7 @@ import pathlib
 import tidelog
 from backups import run_json
 from control import Apache, Client, System, start_program, stop_program
-from kafka import SOURCES, brokers, gateway, java
+from kafka import JUDGES, SOURCES, brokers, gateway, java
 from rig import CachedDisk, info, require, run_checked, until
 from storage import MIB
 from tidelog import crc, now
@@ -197,6 +197,42 @@ async def compaction(rig, system: System = 'tidelog', updates=1_000_000, keys=10
     await client.produce(TOPIC, step := updates.next_step(per_step, retires=False), updates.on_ack)
     require(max(updates.acked) + 1 == end + len(step), 'the restored log continues at another offset', end)
     await check_compacted(rig, client, updates)
+
+
+async def compacted_gaps(rig, system: System = 'tidelog'):
+    """librdkafka, Java and KafkaJS read compacted topics in every codec, with gaps around large values and after expired tombstones."""
+    control = await Apache(rig).start() if system == 'kafka' else None
+    if not control:
+        await rig.start(environment=gateway)
+    client = Client(servers := control.address if control else brokers(rig))
+    large = rig.random.randbytes(800 << 10)
+    records = [dict(key=key, value=large) for key in (b'a', b'b', b'a', b'c', b'c')]
+    records += [dict(key=b'%d' % (number % 700), value=value_of(number)) for number in range(2000)]
+    records += [dict(key=key, value=value) for value in (large, None) for key in (b'd', b'e')]
+    topics = ['none', 'gzip', 'snappy', 'lz4', 'zstd']
+    for topic in topics:
+        await client.create(topic, settings={'cleanup.policy': 'compact', 'segment.ms': '1000', 'min.cleanable.dirty.ratio': '0.01', 'delete.retention.ms': '1000'})
+        await client.produce(topic, records, settings={'compression.type': topic})
+
+    async def is_compacted(topic):
+        # Kafka closes a segment only at an append, and neither system removes a tombstone that is the last record.
+        await asyncio.sleep(2)
+        await client.produce(topic, [dict(key=b'last', value=b'last')])
+        found = await client.read(topic)
+        return [(key, value) for _, _, key, value in found if key != b'last'] == expected
+
+    newest = {record['key']: index for index, record in enumerate(records)}
+    expected = [(it['key'], it['value']) for index, it in enumerate(records) if newest[it['key']] == index and it['value'] is not None]
+    for topic in topics:
+        await until(f'the topic {topic} to be compacted', functools.partial(is_compacted, topic), 180)
+    # KafkaJS has no other codecs built in.
+    for name, command, readable in ('Java', java(SOURCES / 'ReadTopic.java'), topics), ('KafkaJS', ['node', JUDGES / 'kafkajs/kafkajs.js'], topics[:2]):
+        code, out, err = await tidelog.run('timeout', 120, *command, servers, *readable)
+        require(code == 0, f'{name} does not reach the end', out[-300:], err[-300:])
+        found = sorted((topic, int(offset), int(length)) for topic, offset, length in map(str.split, out.splitlines()) if int(offset) < len(records))
+        wanted = sorted((topic, newest[key], len(value)) for topic in readable for key, value in expected)
+        require(found == wanted, f'{name} gets other records', sorted(set(found) ^ set(wanted))[:5])
+        rig.counts['record compared'] += len(found)
 
 
 async def streams_restore(rig, system: System = 'tidelog', words=1000, waves=12):

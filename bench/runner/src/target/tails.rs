@@ -70,6 +70,7 @@ impl TailsTarget {
             from: from.into(),
             to,
             bytes_max,
+            is_strict: false,
             consistency,
             wait_policy,
         });

@@ -37,7 +37,15 @@ impl PageRead {
 
     pub(super) fn send(self, partition: &Partition) -> Pending<Box<Records>> {
         let PageRead { from, to, bytes_max, consistency, wait_policy, timeout } = self;
-        let read = Read::Records { partition: partition.id(), from, to, bytes_max, consistency, wait_policy };
+        let read = Read::Records {
+            partition: partition.id(),
+            from,
+            to,
+            bytes_max,
+            is_strict: false,
+            consistency,
+            wait_policy,
+        };
         let defaults = partition.send_options();
         let send_options = SendOptions { timeout: timeout.or(defaults.timeout), ..defaults.clone() };
         send(partition.backend(), Request::Read(read), &send_options, |reply| match reply {

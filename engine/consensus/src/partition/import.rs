@@ -45,7 +45,7 @@ impl Replica {
         effects: &mut Effects,
     ) -> Result<Option<EntryMeta>, Rejection> {
         self.raft.begin_proposals(clock, effects)?;
-        let Some(control) = self.validate_import(clock, backup_entry)? else { return Ok(None) };
+        let Some(control) = self.validate_import(clock, backup_entry, payload_len)? else { return Ok(None) };
         let &EntryMeta { kind, batch, payload_crc, timestamp, .. } = backup_entry;
         let fence = if let Control::Import(Import::Token(fence)) = control { Some(fence) } else { None };
         let entry = EntryMeta {
@@ -65,7 +65,12 @@ impl Replica {
 
     /// Validates an entry from a backup and returns its control content, or `None` if importing it would change
     /// nothing.
-    fn validate_import(&self, clock: Clock, backup_entry: &EntryMeta) -> Result<Option<Control>, Rejection> {
+    fn validate_import(
+        &self,
+        clock: Clock,
+        backup_entry: &EntryMeta,
+        payload_len: usize,
+    ) -> Result<Option<Control>, Rejection> {
         let rules = AdmissionRules(self.raft.log());
         let state = self.raft.log().newest_state();
         let end = rules.end();
@@ -77,7 +82,9 @@ impl Replica {
         } else if let Control::Carried(carried) = backup_entry.control {
             self.check_no_state_machine()?;
             require(PartitionLog::is_valid_entry(backup_entry), "a carried entry must not take offsets")?;
-            return CompactionRules(self.raft.log()).check_carried(carried);
+            let bytes = blank_entry(RecordKind::Carried, payload_len, true).record_bytes;
+            let read_in = backup_entry.position.generation.recovery_epoch();
+            return CompactionRules(self.raft.log()).check_carried(carried, bytes.into(), read_in);
         } else if !state.is_restoring() {
             return Err(NOT_RESTORING);
         } else if backup_entry.offset < end && backup_entry.offsets().end <= end {

@@ -8,10 +8,10 @@ use core::num::NonZeroU64;
 use core::str::FromStr;
 use tidelog_consensus::Proposal;
 use tidelog_types::{
-    Authority, BatchHead, Carried, Compaction, Control, CursorName, EntryMeta, Fence, Import, Index, KeyKind,
-    LogSettings, Offset, OffsetAndEpoch, Offsets, PartitionId, PrincipalId, ProducerSequence, RecordHeader,
-    RecordKind, RecoveryEpoch, ReplicatedMs, ResourceId, Sequence, SessionId, SessionKey, SessionRef,
-    SessionTerms, Suspended,
+    Authority, BatchHead, Carried, Compaction, Control, CursorName, Cycle, EntryMeta, Fence, Import, Index,
+    KeyKind, LogSettings, Offset, OffsetAndEpoch, Offsets, PartitionId, PrincipalId, ProducerSequence,
+    RecordHeader, RecordKind, RecoveryEpoch, ReplicatedMs, ResourceId, Sequence, SessionId, SessionKey,
+    SessionRef, SessionTerms, Suspended,
 };
 
 /// The options of a command.
@@ -217,8 +217,9 @@ fn imported_entry(content: &str, options: Options, time: ReplicatedMs) -> Result
         "seal" => (Control::Seal, BatchHead::NONE),
         "carried" => {
             let offsets = Offsets { start: offset, end };
-            let carried =
-                Carried { offsets, cycle: options.require("cycle")?, newest: time, batch_bytes: 40 };
+            let cycle_end = options.get("until")?.map_or(end, Offset);
+            let cycle = Cycle { number: options.require("cycle")?, end: cycle_end, ..Cycle::default() };
+            let carried = Carried { offsets, cycle, newest: time, batch_bytes: 40 };
             (Control::Carried(carried), BatchHead::NONE)
         }
         _ => return Err(format!("{content:?} cannot be imported")),

@@ -149,12 +149,13 @@ impl LocalReplica {
         let from = Start::First;
         let to = None;
         let bytes_max = 1;
-        self.local_read(Read::Records { partition, from, to, bytes_max, consistency, wait_policy }, |reply| {
-            match reply {
+        self.local_read(
+            Read::Records { partition, from, to, bytes_max, is_strict: false, consistency, wait_policy },
+            |reply| match reply {
                 Reply::Records(records) => Ok(records.offsets.end),
                 _ => Err(Error::unexpected_reply()),
-            }
-        })
+            },
+        )
     }
 
     /// Takes a snapshot of the state machine on this node, and returns the last entry that it covers. The call

@@ -38,6 +38,7 @@
 
 mod apply;
 mod context;
+mod cycle_space;
 mod members;
 mod messages;
 mod ports;

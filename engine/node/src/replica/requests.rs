@@ -112,9 +112,13 @@ impl PartitionReplica {
                 let outcome = self.import(cx, entries);
                 self.conclude_write(cx, reply_to, outcome);
             }
-            Request::Read(Read::Records { from, to, bytes_max, consistency, wait_policy, .. }) => {
+            Request::Read(Read::Records {
+                from, to, bytes_max, is_strict, consistency, wait_policy, ..
+            }) => {
                 let defaults = PendingRead::new(cx.clock.now, reply_to, consistency, wait_policy);
-                let read = PendingRead { from, to, bytes_max: bytes_max as usize, ..defaults };
+                // Long polls share their responses.
+                let is_strict = is_strict && wait_policy.until != Until::FirstRecord;
+                let read = PendingRead { from, to, bytes_max: bytes_max as usize, is_strict, ..defaults };
                 self.with_reader(cx, |reader| reader.read(read));
             }
             Request::Read(Read::Query { consistency, .. })
@@ -234,6 +238,7 @@ impl PartitionReplica {
             wal: cx.storage.wal,
             full_disk_budget: cx.storage.full_disk_budget,
             cluster: cx.cluster,
+            liveness: cx.network.liveness,
             effects: &mut cx.scratch.effects,
             clock: cx.clock,
         }

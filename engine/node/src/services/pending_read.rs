@@ -23,6 +23,8 @@ pub(crate) struct PendingRead {
     pub(crate) to: Option<Offset>,
     pub(crate) search: SearchRange,
     pub(crate) bytes_max: usize,
+    /// Whether the read fails instead of exceeding `bytes_max`.
+    pub(crate) is_strict: bool,
     pub(crate) consistency: ConsistencyLevel,
     /// The condition that the read waits for, in addition to its consistency level.
     pub(crate) wait_condition: Until,
@@ -63,6 +65,7 @@ impl PendingRead {
             to: None,
             search: SearchRange::default(),
             bytes_max: 1,
+            is_strict: false,
             consistency,
             wait_condition: wait_policy.until,
             query: None,

@@ -12,7 +12,7 @@ use tidelog_types::Monotonic;
 
 /// The interval between queries for free space.
 const QUERY_INTERVAL: Duration = Duration::from_secs(5);
-/// The interval between queries while the shard is waiting for space.
+/// The interval between queries while the shard is waiting for space, or its WAL is growing.
 const QUERY_INTERVAL_SHORT: Duration = Duration::from_millis(500);
 /// The time after which an unanswered query is given up, so that a new query may start.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(60);

@@ -69,7 +69,9 @@ impl DiskWatch {
     /// Queries the free space when that is due, and reports when it is low.
     #[inline]
     pub(super) fn check_space(&mut self, io: &mut dyn Io, now: Monotonic, wal: &mut Wal, events: &EventHub) {
-        if self.query_space(io, now, || wal.is_full()) {
+        // Other shards and programs may be growing too, and a compaction cycle must notice that in time.
+        let reported_bytes = self.space.last_report().map(|space| space.free_bytes);
+        if self.query_space(io, now, || wal.is_full() || wal.free_bytes() != reported_bytes) {
             // An idle WAL would not notice by itself that its active segment was deleted.
             wal.check_segment(io);
         }

@@ -285,7 +285,15 @@ impl Process {
 pub(crate) fn read(from: Start, bytes_max: u32) -> Request {
     let consistency = ConsistencyLevel::Local;
     let wait_policy = Default::default();
-    Request::Read(Read::Records { partition: P, from, to: None, bytes_max, consistency, wait_policy })
+    Request::Read(Read::Records {
+        partition: P,
+        from,
+        to: None,
+        bytes_max,
+        is_strict: false,
+        consistency,
+        wait_policy,
+    })
 }
 
 fn append(session: Option<SessionRef>, payload: &[u8]) -> Request {

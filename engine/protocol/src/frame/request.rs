@@ -68,7 +68,7 @@ pub fn request_head(request_id: u64, request: &Request) -> (FrameKind, [u64; 5])
         Request::Write(Write::Command { command }) => {
             (FrameKind::Command, [request_id, 0, 0, 0, u64::from(tidelog_types::checksum(command))])
         }
-        Request::Read(Read::Records { partition, from, to, bytes_max, consistency, wait_policy }) => {
+        Request::Read(Read::Records { partition, from, to, bytes_max, consistency, wait_policy, .. }) => {
             let (start_code, from) = match from {
                 Start::At(OffsetAndEpoch { offset, recovery_epoch: None }) => (0, offset.0),
                 Start::At(OffsetAndEpoch { offset, recovery_epoch: Some(_) }) => (1, offset.0),
@@ -447,7 +447,15 @@ fn decode_read(header: &FrameHeader, payload: &[u8]) -> Result<Read, WireError> 
     let to = (end != NO_END).then_some(Offset(end));
     // The truncation is intended: `bytes_max` is the low half of the field.
     let bytes_max = packed as u32;
-    Ok(Read::Records { partition: PartitionId(partition), from, to, bytes_max, consistency, wait_policy })
+    Ok(Read::Records {
+        partition: PartitionId(partition),
+        from,
+        to,
+        bytes_max,
+        is_strict: false,
+        consistency,
+        wait_policy,
+    })
 }
 
 /// Decodes a *Query* frame, whose unused field the caller has checked.

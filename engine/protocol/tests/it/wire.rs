@@ -328,7 +328,7 @@ prop_compose! {
         let partition = PartitionId(partition);
         let part = snapshot_chunk.map_or(Export::Tokens, |(snapshot_id, chunk)| Export::State { snapshot_id, chunk: chunk.into() });
         let reads = [
-            Read::Records { partition, from, to: to.map(Offset), bytes_max, consistency, wait_policy },
+            Read::Records { partition, from, to: to.map(Offset), bytes_max, is_strict: false, consistency, wait_policy },
             Read::Query { partition, consistency, wait_policy, query: query.into() },
             Read::Status { first: partition, partitions_max },
             Read::Export { partition, end: (end % 2 == 0).then_some(Offset(end)), part },

@@ -49,6 +49,23 @@ impl Wal {
         self.shared.space.free_bytes()
     }
 
+    /// About how many bytes of entries fit before the disk is full, without reclaiming anything. It is `u64::MAX` before
+    /// the first report of the free space.
+    pub fn room_on_disk(&self) -> u64 {
+        let shared = &self.shared;
+        let active_free_bytes = shared.active.header.end().0 - shared.growing.lsn.0;
+        let Some(free_bytes) = shared.space.available_bytes() else { return u64::MAX };
+        // Space for less than a segment is of no use.
+        let new_segment_bytes = free_bytes - free_bytes % shared.options.segment_bytes;
+        let total_bytes =
+            new_segment_bytes.saturating_add(shared.allocator.ready_bytes() + active_free_bytes);
+        if shared.is_full() {
+            0
+        } else {
+            total_bytes.saturating_sub(shared.space.reserved_bytes(&shared.options))
+        }
+    }
+
     /// The amount of free space below which the WAL reclaims segments sooner, and may soon be unable to create another
     /// one.
     pub const fn needed_bytes(&self) -> u64 {

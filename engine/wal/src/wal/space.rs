@@ -161,6 +161,11 @@ impl SpaceState {
         RESERVED_SEGMENTS + self.extra_reserve
     }
 
+    /// About the bytes of prepared space that entries may not use: the reserve, and the end of the active segment.
+    pub(super) const fn reserved_bytes(&self, options: &Options) -> u64 {
+        self.reserve() as u64 * options.segment_bytes + options.segment_bytes / RECLAIM_SHARE_DIVISOR
+    }
+
     /// Whether housekeeping may be skipped, because neither time nor new batches can change whether the disk is full.
     pub(super) const fn may_idle(&self) -> bool {
         !self.is_full && !self.is_exhausted

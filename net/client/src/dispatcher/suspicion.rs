@@ -145,6 +145,7 @@ impl Dispatcher {
                     from,
                     to: None,
                     bytes_max: 1,
+                    is_strict: false,
                     consistency,
                     wait_policy,
                 }),

@@ -1,24 +1,89 @@
 //! [`Cycle`] reads a partition twice: once to find the newest record of each key, and once to carry the survivors.
 //!
-//! If the dirty records have more keys than the table holds, the cycle divides the log into windows whose keys fit. It
-//! then reads the rest of the dirty records once more for each window, and still appends only one set.
+//! If the log already has some entries of the cycle, both passes begin after them. That is enough, because a record is
+//! only ever superseded by a later one.
 
+use super::codecs::compress;
 use super::leader::{Entries, Failure, Leader};
-use super::policy::Backlog;
-use super::survivors::Survivors;
-use tidelog_protocol::carried::{SetBuilder, visit_entry};
-use tidelog_types::{Offset, Offsets, ReplicatedMs};
+use super::sorter::Budget;
+use super::survivors::{Expiry, KeyScan, Survivors};
+use crate::batches::record_count;
+use bytes::Bytes;
+use tidelog_protocol::Description;
+use tidelog_protocol::carried::{SetBuilder, StoredRecord, visit_entry};
+use tidelog_types::{
+    Compaction, CompactionState, Index, Offset, OffsetAndEpoch, Offsets, RecordHeader, ReplicatedMs,
+};
 
 const PAGE_BYTES: usize = 1 << 20;
+/// About the bytes that a record takes in a carried entry, apart from its key, value and headers.
+const RECORD_FRAMING_BYTES: usize = 10;
 
+/// One leader's work on a cycle.
 pub(super) struct Cycle<'a> {
-    pub(super) leader: Leader<'a>,
-    pub(super) survivors: Survivors,
-    pub(super) backlog: Backlog,
+    pub(super) leader: &'a Leader<'a>,
+    /// The partition when that work began.
+    pub(super) description: &'a Description,
 }
 
 impl Cycle<'_> {
-    async fn read(&mut self, from: Offset) -> Result<Entries, Failure> {
+    /// Continues the open cycle, or else runs a new one that ends at the last boundary of two entries up to `limit`.
+    /// Returns the offsets of the new set, or `None` if `is_worthwhile` rejects that boundary.
+    pub(super) async fn run(
+        &self,
+        expiry: Expiry,
+        budget: Budget<'_>,
+        (limit, is_worthwhile): (Offset, impl FnOnce(Offset) -> bool),
+    ) -> Result<Option<Offsets>, Failure> {
+        let Description { bounds, settings_version, compaction: CompactionState { set, open, .. }, .. } =
+            *self.description;
+        let random = self.leader.node.random();
+        let mut scan = KeyScan::new(expiry, self.leader.node.random(), budget);
+        let unscanned = open.map_or(Offsets { start: bounds.start, end: limit }, |last| Offsets {
+            start: last.offsets.end,
+            end: last.cycle.end,
+        });
+        let end = self.scan(&mut scan, unscanned).await?;
+        let mut builder = match open {
+            // A record that the scan had not seen would count as superseded.
+            Some(last) if end < last.cycle.end => {
+                return Err(format!("the log has no record at offset {end}").into());
+            }
+            Some(last) => SetBuilder::after(last, bounds.recovery_epoch, compress),
+            None if end <= bounds.start || !is_worthwhile(end) => return Ok(None),
+            None => {
+                let offsets = Offsets { start: bounds.start, end };
+                SetBuilder::new((random ^ random >> 64) as u64, offsets, bounds.recovery_epoch, compress)
+            }
+        };
+        let survivors = scan.finish(async |bytes| self.leader.pace(bytes).await).await?;
+        self.reserve(survivors.bytes()).await?;
+        self.carry(&mut builder, survivors).await?;
+        let cycle = builder.cycle();
+        let compaction = Compaction {
+            cycle: cycle.number,
+            start: bounds.start,
+            end: OffsetAndEpoch::new(cycle.end, bounds.recovery_epoch),
+            replaces: set.map_or(Index::ZERO, |set| set.last),
+            settings_version,
+            oldest_tombstone: cycle.oldest_tombstone,
+        };
+        self.leader.end_cycle(compaction).await?;
+        Ok(Some(Offsets { start: bounds.start, end: cycle.end }))
+    }
+
+    /// Reserves the space for `bytes` of survivors. The engine protects the disks in any case, but a cycle that it has to
+    /// stop keeps its space until it can go on.
+    async fn reserve(&self, bytes: u64) -> Result<(), Failure> {
+        // The scan may have taken long. Its file of keys is gone, but the free space may not show that yet.
+        let room_now =
+            self.leader.describe().await?.cycle_room_bytes.saturating_add(self.leader.release_all());
+        let room_bytes = room_now.min(self.description.cycle_room_bytes);
+        let reason = || format!("about {bytes} bytes survive, but the disks have room for only {room_bytes}");
+        if self.leader.reserve(bytes, room_bytes) { Ok(()) } else { Err(reason().into()) }
+    }
+
+    async fn read(&self, from: Offset) -> Result<Entries, Failure> {
         let page = self.leader.read(from.into(), PAGE_BYTES).await?;
         if page.offsets.end <= from {
             return Err(format!("the log has no record at offset {from}").into());
@@ -26,32 +91,46 @@ impl Cycle<'_> {
         Ok(page)
     }
 
-    /// Notes the keys of the dirty batches below the backlog's limit, and returns the offset at which the cycle ends.
-    pub(super) async fn scan(&mut self) -> Result<Offset, Failure> {
-        let start = self.backlog.dirty.start;
-        let limit = self.backlog.limit;
-        let mut end = start;
-        while end < limit {
+    /// Calls `visit` with the records of an entry that are among `offsets`, until it fails. The decompression counts as
+    /// work, so that a batch which expands a thousandfold gets no more time than the same records would uncompressed.
+    async fn visit(
+        &self,
+        (header, payload): &(RecordHeader, Bytes),
+        offsets: Offsets,
+        mut visit: impl FnMut(StoredRecord<'_>) -> Result<(), Failure>,
+    ) -> Result<(), Failure> {
+        let mut result = Ok(());
+        let decoded_bytes = visit_entry(header, payload, |record| {
+            if result.is_ok() && offsets.start <= record.offset && record.offset < offsets.end {
+                result = visit(record);
+            }
+        })?;
+        result?;
+        self.leader.pace(decoded_bytes.saturating_sub(payload.len())).await
+    }
+
+    /// Notes the records of the entries that end within `offsets`, and returns the offset after those entries.
+    async fn scan(&self, scan: &mut KeyScan<'_>, offsets: Offsets) -> Result<Offset, Failure> {
+        let mut end = offsets.start;
+        while end < offsets.end {
             let page = self.read(end).await?;
-            for (header, payload) in &page.entries {
-                let is_full = self.survivors.is_full();
-                if header.covered_offsets().end > limit || is_full && self.backlog.may_divide_at(end) {
+            for entry @ (header, payload) in &page.entries {
+                if header.covered_offsets().end > offsets.end && self.description.compaction.open.is_none() {
                     return Ok(end);
                 }
-                let mut can_be_carried = true;
-                visit_entry(header, payload, |record| {
-                    can_be_carried &= record.can_be_carried();
-                    self.survivors.note(&record, !is_full);
-                })?;
-                if !can_be_carried && end == start {
-                    let offset = header.offset;
-                    return Err(
-                        format!("a record in the batch at offset {offset} exceeds 2 MiB with gzip").into()
-                    );
-                } else if !can_be_carried {
-                    return Ok(end);
-                }
+                // A record of a compressed batch is taken to have an equal share of that batch.
+                let compressed_bytes = payload.len().div_ceil(record_count(header, payload).max(1) as usize);
+                let note = |record: StoredRecord<'_>| {
+                    let plain_bytes = record.view.content_bytes() + RECORD_FRAMING_BYTES;
+                    let bytes =
+                        if record.codec > 0 { compressed_bytes.min(plain_bytes) } else { plain_bytes };
+                    Ok(scan.note(&record, bytes as u64)?)
+                };
+                self.visit(entry, Offsets { start: page.offsets.start, end: offsets.end }, note).await?;
                 end = header.covered_offsets().end;
+                if end >= offsets.end {
+                    break;
+                }
             }
             if page.entries.is_empty() {
                 break; // a trim has removed all records
@@ -60,67 +139,25 @@ impl Cycle<'_> {
         Ok(end)
     }
 
-    /// Appends the carried entries of the cycle with this `number`, which cover `offsets`.
-    pub(super) async fn carry(&mut self, number: u64, offsets: Offsets) -> Result<(), Failure> {
-        let mut builder = SetBuilder::new(number, offsets.start);
+    /// Appends the remaining entries of the cycle.
+    async fn carry(&self, builder: &mut SetBuilder, mut survivors: Survivors) -> Result<(), Failure> {
+        let Offsets { start: mut from, end } = builder.remaining();
         let mut last_appended_at = ReplicatedMs(0);
-        let mut rest = offsets;
-        let needs_windows = self.survivors.has_missed_keys();
-        while !rest.is_empty() {
-            let window = if needs_windows { self.scan_window(rest).await? } else { rest };
-            last_appended_at = last_appended_at.max(self.carry_window(&mut builder, window).await?);
-            rest.start = window.end;
-        }
-        builder.finish(offsets.end, last_appended_at)?;
-        self.leader.append(builder.take_entries()).await
-    }
-
-    /// Returns the first window of `offsets`, and fills the table with the newest offsets of that window's keys.
-    async fn scan_window(&mut self, offsets: Offsets) -> Result<Offsets, Failure> {
-        self.survivors.forget_keys();
-        let mut from = offsets.start;
-        let mut window_end = None;
-        while from < offsets.end {
+        while from < end {
             let page = self.read(from).await?;
-            for (header, payload) in page.entries_below(offsets.end) {
-                if self.survivors.is_full() {
-                    window_end.get_or_insert(header.covered_offsets().start);
-                }
-                visit_entry(header, payload, |record| self.survivors.note(&record, window_end.is_none()))?;
-            }
-            // The old set has each key once, so only a dirty record can be newer than one in the window.
-            from = page.offsets.end.max(window_end.map_or(Offset::ZERO, |_| self.backlog.dirty.start));
-        }
-        Ok(Offsets { end: window_end.unwrap_or(offsets.end), ..offsets })
-    }
-
-    /// Carries the survivors of a window. Returns the time at which its last record was appended.
-    async fn carry_window(
-        &mut self,
-        builder: &mut SetBuilder,
-        window: Offsets,
-    ) -> Result<ReplicatedMs, Failure> {
-        let mut from = window.start;
-        let mut last_appended_at = ReplicatedMs(0);
-        while from < window.end {
-            let page = self.read(from).await?;
-            let unread = page.offsets.start..window.end;
-            for (header, payload) in page.entries_below(window.end) {
-                let mut result = Ok(());
-                visit_entry(header, payload, |record| {
-                    if result.is_ok()
-                        && unread.contains(&record.offset)
-                        && let Some(survivor) = self.survivors.select(record)
-                    {
-                        result = builder.push(&survivor);
-                    }
-                })?;
-                result?;
+            for entry @ (header, _) in page.entries_below(end) {
+                builder.begin_batch();
+                let carry = |record: StoredRecord<'_>| match survivors.select(record)? {
+                    Some(survivor) => Ok(builder.push(&survivor)?),
+                    None => Ok(()),
+                };
+                self.visit(entry, Offsets { start: page.offsets.start, end }, carry).await?;
                 last_appended_at = header.carried().map_or(header.timestamp, |carried| carried.newest);
                 self.leader.append(builder.take_entries()).await?;
             }
             from = page.offsets.end;
         }
-        Ok(last_appended_at)
+        builder.finish(end, last_appended_at)?;
+        self.leader.append(builder.take_entries()).await
     }
 }

@@ -23,9 +23,10 @@ pub(super) struct Backlog {
     pub(super) oldest_dirty: Option<ReplicatedMs>,
     /// The offset that a cycle must not pass. A cursor can put it below the dirty records.
     pub(super) limit: Offset,
-    /// The end that the log had when this node's last cycle began, or 0. That cycle's entries come after this offset,
-    /// so they stay on the disks until a later cycle has passed it.
-    pub(super) end_at_last_cycle: Offset,
+    /// The offset that a new cycle must reach, so that it releases the entries of the last one.
+    pub(super) end_min: Offset,
+    /// The end of a cycle that has begun and must be continued.
+    pub(super) open_end: Option<Offset>,
 }
 
 impl Backlog {
@@ -38,23 +39,6 @@ impl Backlog {
         let records = Offsets { end: end.min(self.dirty.end), ..self.dirty }.len();
         let bytes = u128::from(self.dirty_bytes) * u128::from(records) / u128::from(self.dirty.len().max(1));
         u64::try_from(bytes).unwrap_or(u64::MAX)
-    }
-
-    /// Whether a cycle may end at `end`, and leave the rest to the next one. Its set then stays on the disks until all
-    /// dirty records are compacted. So the cycle must free at least the size of a set, and the rest must be large
-    /// enough for another cycle.
-    pub(super) fn may_divide_at(&self, end: Offset) -> bool {
-        let taken_bytes = self.dirty_bytes_below(end);
-        let set_bytes = self.set_bytes();
-        let rest_bytes = self.dirty_bytes_below(self.limit).saturating_sub(taken_bytes);
-        taken_bytes >= set_bytes && rest_bytes >= set_bytes.saturating_add(taken_bytes)
-    }
-
-    /// Whether a cycle frees about as much as it writes. Otherwise, sets would pile up on the disks while a minimum lag
-    /// or a cursor keeps the limit far below the end of the log.
-    fn frees_a_set(&self) -> bool {
-        self.limit >= self.end_at_last_cycle.min(self.dirty.end)
-            || self.dirty_bytes_below(self.limit) >= self.set_bytes()
     }
 }
 
@@ -86,7 +70,18 @@ impl Policy {
     }
 
     pub(super) fn is_due(&self, backlog: &Backlog, now: ReplicatedMs) -> bool {
-        self.are_records_due(backlog, now) || self.are_tombstones_due(backlog, now)
+        let has_work = || self.are_records_due(backlog, now) || self.are_tombstones_due(backlog, now);
+        backlog
+            .open_end
+            .map_or_else(|| backlog.limit >= backlog.end_min && has_work(), |end| backlog.limit >= end)
+    }
+
+    /// The time until a due cycle should have ended. Without a maximum lag it is an hour, so that no partition starves.
+    pub(super) fn time_left(&self, backlog: &Backlog, now: ReplicatedMs) -> Duration {
+        let oldest_age_ms = backlog.oldest_dirty.map_or(0, |time| age_ms(time, now));
+        let time_left = Duration::from_millis(self.compaction.max_lag_ms.saturating_sub(oldest_age_ms));
+        // An open cycle holds disk space until it ends.
+        if backlog.open_end.is_some() { Duration::ZERO } else { time_left.min(Duration::from_secs(3600)) }
     }
 
     fn are_records_due(&self, backlog: &Backlog, now: ReplicatedMs) -> bool {
@@ -106,17 +101,16 @@ impl Policy {
             .quota_bytes
             .is_some_and(|quota| dirty_bytes >= quota.get().saturating_sub(set_bytes) / 2);
         let is_requested = is_worthwhile && exceeds_ratio || oldest_age_ms >= self.compaction.max_lag_ms;
-        backlog.limit > backlog.dirty.start && (is_requested && backlog.frees_a_set() || nears_quota)
+        backlog.limit > backlog.dirty.start && (is_requested || nears_quota)
     }
 
     /// Whether a cycle is due only to remove tombstones. It waits a quarter longer than `delete.retention.ms`, because
     /// otherwise every earlier cycle would be followed by a second one, just for its tombstones.
-    pub(super) fn are_tombstones_due(&self, backlog: &Backlog, now: ReplicatedMs) -> bool {
+    fn are_tombstones_due(&self, backlog: &Backlog, now: ReplicatedMs) -> bool {
         let wait_ms =
             self.compaction.delete_retention_ms.saturating_add(self.compaction.delete_retention_ms / 4);
         backlog.set.is_some_and(|set| {
             backlog.limit >= set.end
-                && backlog.frees_a_set()
                 && set.oldest_tombstone.0 > 0
                 && age_ms(set.oldest_tombstone, now) >= wait_ms
         })

@@ -1,16 +1,43 @@
-//! The timing of compaction: [`Schedule`] says when to look at a partition, and [`Throttle`] how fast a cycle may
-//! proceed. Neither does I/O or reads a clock.
+//! The timing of compaction: [`Schedule`] says when to look at a partition, [`Lane`] which cycles wait for each other,
+//! and [`Throttle`] how fast they may proceed. None of them does I/O or reads a clock.
 
 use super::policy::{Backlog, Policy, SETTLE_TIME};
 use std::time::Duration;
-use tidelog_types::{Index, Monotonic, Offset, ReplicatedMs};
+use tidelog_types::{Generation, Index, Monotonic, Offset, ReplicatedMs};
 
-/// The longest pause after failed cycles. Each of them may have left a copy of the set on the disks.
-const BACKOFF_MAX: Duration = Duration::from_secs(3600);
+/// The longest pause after failed cycles. Each of them may have read the whole partition.
+const BACKOFF_MAX: Duration = Duration::from_secs(600);
 /// The longest pause while the dirty records are too young.
 const LAG_PAUSE_MAX: Duration = Duration::from_secs(600);
 /// How far the throttle lets a cycle catch up after it has been slower than the rate.
 const BURST: Duration = Duration::from_millis(50);
+
+/// A class of cycles with a similar amount of work. Each lane runs one cycle at a time, and the lanes run concurrently,
+/// so a partition waits only for others of about its own size.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct Lane(u32);
+
+impl Lane {
+    pub(super) const ALL: [Lane; 4] = [Lane(0), Lane(1), Lane(2), Lane(3)];
+
+    /// The work after which a cycle must leave this lane: 128 MiB, 2 GiB, 32 GiB, and no limit.
+    pub(super) fn work_bytes_max(self) -> u64 {
+        if Lane::ALL.last() == Some(&self) { u64::MAX } else { 128 << 20 << (4 * self.0) }
+    }
+
+    /// Returns the first lane that allows twice the expected work.
+    fn for_work(bytes: u64) -> Lane {
+        let fits = |lane: &Lane| bytes.saturating_mul(2) <= lane.work_bytes_max();
+        Lane::ALL.into_iter().find(fits).expect("the last lane has no limit")
+    }
+}
+
+/// The place of a partition whose cycle is due or running.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct Turn {
+    pub(super) lane: Lane,
+    pub(super) deadline: Monotonic,
+}
 
 /// A partition as it was at one moment.
 #[derive(Clone, Copy, Debug)]
@@ -28,24 +55,29 @@ pub(super) struct Observation {
 /// its next cycle.
 #[derive(Debug, Default)]
 pub(super) struct Schedule {
-    settings_version: u64,
+    /// The version of the log's settings, and the generation in which this node leads.
+    key: (u64, Generation),
     not_before: Monotonic,
     failures: u32,
     observation: Option<Observation>,
-    /// See [`Backlog::end_at_last_cycle`].
-    pub(super) end_at_last_cycle: Offset,
+    turn: Option<Turn>,
+    /// The work of the last attempt. Compressed batches can make it far greater than the partition's size suggests.
+    last_work_bytes: u64,
 }
 
 impl Schedule {
     /// Whether the partition has changed since it was observed, or enough time has passed to make a cycle due.
     pub(super) fn needs_inspection(
         &mut self,
-        (policy, settings_version): (&Policy, u64),
+        policy: &Policy,
+        key: (u64, Generation),
         high_water: Index,
         now: Monotonic,
     ) -> bool {
-        if self.settings_version != settings_version {
-            *self = Schedule { settings_version, ..Schedule::default() };
+        if self.turn.is_some() {
+            return false;
+        } else if self.key != key {
+            *self = Schedule { key, last_work_bytes: self.last_work_bytes, ..Schedule::default() };
         }
         now >= self.not_before
             && self.observation.is_none_or(|seen| {
@@ -60,6 +92,24 @@ impl Schedule {
     /// Returns the append time of the first dirty record, if that record was also the first at the last observation.
     pub(super) fn oldest_dirty(&self, offset: Offset) -> Option<ReplicatedMs> {
         self.observation.filter(|seen| seen.backlog.dirty.start == offset)?.backlog.oldest_dirty
+    }
+
+    pub(super) fn turn(&self) -> Option<Turn> {
+        self.turn
+    }
+
+    /// Queues a cycle for a partition of `bytes`, which it reads twice and copies at most once.
+    pub(super) fn on_due(&mut self, bytes: u64, deadline: Monotonic) {
+        let lane = Lane::for_work(bytes.saturating_mul(3).max(self.last_work_bytes));
+        self.turn = Some(Turn { lane, deadline });
+    }
+
+    /// Ends the partition's turn. Returns `false` if it has exceeded the work that its lane allows, and so has got a
+    /// turn in a later lane instead.
+    pub(super) fn end_turn(&mut self, work_bytes: u64) -> bool {
+        let exceeded = self.turn.take().filter(|turn| work_bytes > turn.lane.work_bytes_max());
+        self.last_work_bytes = work_bytes;
+        exceeded.inspect(|turn| self.on_due(0, turn.deadline)).is_none()
     }
 
     /// Records an observation that does not call for a cycle.

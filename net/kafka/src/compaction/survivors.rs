@@ -1,51 +1,65 @@
-//! [`Survivors`] decides which records a cycle carries. It does no I/O and reads no clock.
+//! Decides which records a cycle carries. [`KeyScan`] finds the newest record of each key, and [`Survivors`] then selects
+//! those records. Neither reads the log or a clock.
+//!
+//! Both work for any number of keys, by sorting: first the hashes of the keys, and then the offsets that survive.
 
 use super::policy::Policy;
+use super::sorter::{Budget, Sorted, Sorter};
 use std::hash::{DefaultHasher, Hasher};
+use std::io;
 use tidelog_protocol::carried::StoredRecord;
-use tidelog_types::{FixedMap, Offset, ReplicatedMs};
+use tidelog_types::{Cycle, Offset, ReplicatedMs};
 
-/// An upper bound on the memory for each key, including the spare slots of the table and its copy while it grows.
-const BYTES_PER_KEY: usize = 96;
-
-/// The newest offset of each key among the dirty records of one cycle.
-pub(super) struct Survivors {
-    policy: Policy,
+/// The rules by which even the newest record of a key is dropped.
+#[derive(Clone, Copy)]
+pub(super) struct Expiry {
+    pub(super) policy: Policy,
     /// The time of the cycle.
-    now: ReplicatedMs,
-    /// The end of the log when the cycle began.
-    log_end: Offset,
-    /// A collision of two hashes would drop a key, so producers must not be able to compute them.
-    salt: u128,
-    newest: FixedMap<(u64, u64), Offset>,
-    keys_max: usize,
-    /// The number of noted records, of those that have no key, and of those whose key did not fit into the table.
-    noted_records: u64,
-    keyless_records: u64,
-    missed_records: u64,
-    oldest_tombstone: Option<ReplicatedMs>,
+    pub(super) now: ReplicatedMs,
+    /// The end of the log at that time.
+    pub(super) log_end: Offset,
+    /// The time at which the previous cycle ended.
+    pub(super) compacted_at: ReplicatedMs,
 }
 
-impl Survivors {
-    pub(super) fn new(
-        policy: Policy,
-        now: ReplicatedMs,
-        log_end: Offset,
-        salt: u128,
-        bytes_max: usize,
-    ) -> Survivors {
-        Survivors {
-            policy,
-            now,
-            log_end,
-            salt,
-            newest: FixedMap::default(),
-            keys_max: (bytes_max / BYTES_PER_KEY).max(1),
-            noted_records: 0,
-            keyless_records: 0,
-            missed_records: 0,
-            oldest_tombstone: None,
+impl Expiry {
+    /// Returns the record as it is to be carried, or `None` if it has expired.
+    fn apply<'a>(&self, mut record: StoredRecord<'a>) -> Option<StoredRecord<'a>> {
+        if self.policy.has_record_expired(record.appended_at, self.now) {
+            return None;
         }
+        // As in Kafka, the last record of the log stays. Karapace and goka wait for its offset when they start.
+        if record.view.key.is_some() && record.view.value.is_none() && record.offset.next() < self.log_end {
+            // A tombstone survives its first cycle in any case, because a consumer may just have read the value that
+            // this cycle drops. Its time runs from the end of that cycle, however long the cycle takes.
+            if record.carried_since == Some(Cycle::WHEN_ENDED) {
+                record.carried_since = Some(self.compacted_at);
+            }
+            if record.carried_since.is_some_and(|since| self.policy.has_tombstone_expired(since, self.now)) {
+                return None;
+            }
+            record.carried_since.get_or_insert(Cycle::WHEN_ENDED);
+        }
+        Some(record)
+    }
+}
+
+/// The first pass of a cycle over the records.
+pub(super) struct KeyScan<'a> {
+    expiry: Expiry,
+    /// A collision of two hashes would drop a key, so producers must not be able to compute them.
+    salt: u128,
+    budget: Budget<'a>,
+    /// For each record with a key: the two halves of the key's hash, the offset, and the bytes that it would take.
+    keys: Sorter<'a, 4, 2>,
+    keyless_bytes: u64,
+}
+
+impl<'a> KeyScan<'a> {
+    pub(super) fn new(expiry: Expiry, salt: u128, budget: Budget<'a>) -> KeyScan<'a> {
+        // The second sorter is filled while the first is drained.
+        let budget = Budget { memory_bytes: budget.memory_bytes / 2, ..budget };
+        KeyScan { expiry, salt, budget, keys: Sorter::new(budget), keyless_bytes: 0 }
     }
 
     /// Returns a 128-bit hash, which consists of two outputs of SipHash.
@@ -59,65 +73,60 @@ impl Survivors {
         (first_half, hasher.finish())
     }
 
-    /// Whether the table must take no keys from further batches. A batch is never divided, so the table may hold the
-    /// keys of one batch more than its limit.
-    pub(super) fn is_full(&self) -> bool {
-        self.newest.len() >= self.keys_max
+    /// Notes a record, which takes about `bytes` in a carried entry.
+    pub(super) fn note(&mut self, record: &StoredRecord<'_>, bytes: u64) -> io::Result<()> {
+        let bytes = self.expiry.apply(*record).map_or(0, |_| bytes);
+        let Some((first_half, second_half)) = record.view.key.map(|key| self.hash(key)) else {
+            self.keyless_bytes += bytes;
+            return Ok(());
+        };
+        self.keys.push([first_half, second_half, record.offset.0, bytes])
     }
 
-    /// Notes a record as the newest of its key, unless the key is new and `accepts_new_key` is false. The records must
-    /// come in order.
-    pub(super) fn note(&mut self, record: &StoredRecord<'_>, accepts_new_key: bool) {
-        self.noted_records += 1;
-        match record.view.key.map(|key| self.hash(key)) {
-            Some(hash) if accepts_new_key || self.newest.contains_key(&hash) => {
-                self.newest.insert(hash, record.offset);
+    /// Returns the survivors among the noted records. `pause` is called with the bytes of each step of the merge.
+    pub(super) async fn finish<E: From<io::Error>>(
+        self,
+        mut pause: impl AsyncFnMut(usize) -> Result<(), E>,
+    ) -> Result<Survivors, E> {
+        const STEP_KEYS: usize = 32 << 10;
+        let mut offsets = Sorter::new(self.budget);
+        let mut newest_records = self.keys.finish()?;
+        let mut bytes = self.keyless_bytes;
+        let mut key_count = 0;
+        while let Some(item @ [_, _, offset, record_bytes]) = newest_records.pop()? {
+            offsets.push([offset])?;
+            bytes += record_bytes;
+            key_count += 1;
+            if key_count % STEP_KEYS == 0 {
+                pause(STEP_KEYS * size_of_val(&item)).await?;
             }
-            Some(_) => self.missed_records += 1,
-            None => self.keyless_records += 1,
         }
+        Ok(Survivors { expiry: self.expiry, newest_offsets: offsets.finish()?, bytes })
+    }
+}
+
+/// The second pass of a cycle over the records.
+pub(super) struct Survivors {
+    expiry: Expiry,
+    /// The offset of the newest record of each key.
+    newest_offsets: Sorted<1, 1>,
+    bytes: u64,
+}
+
+impl Survivors {
+    /// An estimate of the bytes that all survivors take in carried entries.
+    pub(super) fn bytes(&self) -> u64 {
+        self.bytes
     }
 
-    /// Whether a noted key is not in the table, so that [`Self::select`] could keep an older record of that key.
-    pub(super) fn has_missed_keys(&self) -> bool {
-        self.missed_records > 0
-    }
-
-    /// Empties the table.
-    pub(super) fn forget_keys(&mut self) {
-        self.newest.clear();
-    }
-
-    /// Estimates how many of the dirty bytes survive.
-    pub(super) fn surviving_bytes(&self, dirty_bytes: u64) -> u64 {
-        let records = self.newest.len() as u64 + self.keyless_records + self.missed_records;
-        (dirty_bytes / self.noted_records.max(1)).saturating_mul(records)
-    }
-
-    /// Returns the record as it is to be carried, or `None` if it is dropped.
-    pub(super) fn select<'a>(&mut self, mut record: StoredRecord<'a>) -> Option<StoredRecord<'a>> {
-        if self.policy.has_record_expired(record.appended_at, self.now) {
-            return None;
+    /// Returns the record as it is to be carried, or `None` if it is dropped. The records must come in order, and must
+    /// all have been noted.
+    pub(super) fn select<'a>(&mut self, record: StoredRecord<'a>) -> io::Result<Option<StoredRecord<'a>>> {
+        // A trim may have removed records since they were noted.
+        while self.newest_offsets.peek().is_some_and(|[offset]| offset < record.offset.0) {
+            self.newest_offsets.pop()?;
         }
-        let Some(key) = record.view.key else { return Some(record) };
-        if self.newest.get(&self.hash(key)).is_some_and(|newest| *newest > record.offset) {
-            return None;
-        }
-        // As in Kafka, the last record of the log stays. Karapace and goka wait for its offset when they start.
-        if record.view.value.is_none() && record.offset.next() < self.log_end {
-            // A tombstone survives its first cycle in any case, because a consumer may just have read the value that
-            // this cycle drops.
-            if record.carried_since.is_some_and(|since| self.policy.has_tombstone_expired(since, self.now)) {
-                return None;
-            }
-            let since = *record.carried_since.get_or_insert(self.now);
-            self.oldest_tombstone = Some(self.oldest_tombstone.map_or(since, |oldest| oldest.min(since)));
-        }
-        Some(record)
-    }
-
-    /// The time since which the oldest of the selected tombstones has been carried, or 0 if there is none.
-    pub(super) fn oldest_tombstone(&self) -> ReplicatedMs {
-        self.oldest_tombstone.unwrap_or_default()
+        let is_newest = record.view.key.is_none() || self.newest_offsets.peek() == Some([record.offset.0]);
+        Ok(self.expiry.apply(record).filter(|_| is_newest))
     }
 }

@@ -1,14 +1,16 @@
 //! Tests of the decisions of compaction. `tests/it/compaction.rs` runs whole cycles.
 
 use super::policy::{Backlog, Policy, SETTLE_TIME};
-use super::schedule::{Observation, Schedule, Throttle};
-use super::survivors::Survivors;
+use super::schedule::{Lane, Observation, Schedule, Throttle};
+use super::sorter::{Budget, CreateScratchFile};
+use super::survivors::{Expiry, KeyScan};
 use crate::topic_config::CompactionSettings;
 use bytes::Bytes;
+use futures_util::FutureExt;
 use std::num::NonZeroU64;
 use std::time::Duration;
 use tidelog_protocol::carried::StoredRecord;
-use tidelog_types::{CarriedSet, Index, LogSettings, Monotonic, Offset, Offsets, ReplicatedMs};
+use tidelog_types::{CarriedSet, Generation, Index, LogSettings, Monotonic, Offset, Offsets, ReplicatedMs};
 
 const MIB: u64 = 1 << 20;
 static VALUE: Bytes = Bytes::from_static(b"value");
@@ -30,7 +32,8 @@ fn backlog(dirty_bytes: u64, oldest_tombstone: u64) -> Backlog {
         dirty_bytes,
         oldest_dirty: Some(ReplicatedMs(0)),
         limit: Offset(200),
-        end_at_last_cycle: Offset::ZERO,
+        end_min: Offset(100),
+        open_end: None,
     }
 }
 
@@ -64,22 +67,19 @@ fn cycle_is_due_by_ratio_lag_or_quota() {
 }
 
 #[test]
-fn cycle_that_cannot_release_the_last_set_must_free_as_much() {
-    let policy = policy(&[("min.cleanable.dirty.ratio", "0.01"), ("delete.retention.ms", "1")]);
-    for (dirty_bytes, limit, is_due) in [(MIB, 150, false), (MIB, 180, true), (2 * MIB, 150, true)] {
-        let backlog =
-            Backlog { limit: Offset(limit), end_at_last_cycle: Offset(180), ..backlog(dirty_bytes, 1) };
+fn cycle_waits_until_it_can_release_the_last_set_or_finish_the_open_one() {
+    let policy = policy(&[("max.compaction.lag.ms", "1"), ("delete.retention.ms", "1")]);
+    for (limit, open_end, is_due) in
+        [(179, None, false), (180, None, true), (119, Some(120), false), (120, Some(120), true)]
+    {
+        let backlog = Backlog {
+            limit: Offset(limit),
+            end_min: Offset(180),
+            open_end: open_end.map(Offset),
+            ..backlog(MIB, 1)
+        };
         assert_eq!(due_at(&policy, &backlog).is_some(), is_due, "{backlog:?}");
     }
-}
-
-#[test]
-fn backlog_is_divided_only_into_parts_that_outweigh_their_sets() {
-    let backlog = backlog(10 * MIB, 0);
-    assert_eq!(
-        [109, 110, 145, 146].map(|end| backlog.may_divide_at(Offset(end))),
-        [false, true, true, false]
-    );
 }
 
 #[test]
@@ -90,43 +90,65 @@ fn expired_tombstone_causes_a_cycle_unless_a_cursor_is_in_the_set() {
     assert_eq!(due_at(&policy, &Backlog { limit: Offset(99), ..backlog }), None);
 }
 
+/// Runs both passes of a cycle at the time `now`, when the previous one has ended at 5,000. Returns the survivors, and how many the first pass has expected.
+fn survivors_of(
+    policy: Policy,
+    now: u64,
+    records: &[StoredRecord<'static>],
+) -> (Vec<StoredRecord<'static>>, u64) {
+    let create_file: CreateScratchFile = Box::new(|| Err(std::io::ErrorKind::StorageFull.into()));
+    let budget = Budget { memory_bytes: 1000, reserve: &|_| false, create_file: &create_file };
+    let mut scan = KeyScan::new(
+        Expiry { policy, now: ReplicatedMs(now), log_end: Offset(100), compacted_at: ReplicatedMs(5000) },
+        7,
+        budget,
+    );
+    records.iter().for_each(|record| scan.note(record, 1).unwrap());
+    let mut survivors = scan.finish(async |_| Ok::<(), std::io::Error>(())).now_or_never().unwrap().unwrap();
+    (records.iter().filter_map(|record| survivors.select(*record).unwrap()).collect(), survivors.bytes())
+}
+
+fn offsets_of((records, expected_count): (Vec<StoredRecord<'_>>, u64)) -> Vec<u64> {
+    assert_eq!(records.len() as u64, expected_count);
+    records.iter().map(|record| record.offset.0).collect()
+}
+
 #[test]
 fn newest_record_of_each_key_and_keyless_records_survive() {
     let keys = [Some("a"), None, Some("b"), Some("a"), None, Some("c"), Some("a")];
     let records = Vec::from_iter((0..).zip(keys).map(|(offset, key)| record(offset, key, true)));
-    let mut survivors = Survivors::new(policy(&[]), ReplicatedMs(100), Offset(100), 7, 1000);
-    // The first three records are the old set.
-    records[3..].iter().for_each(|record| survivors.note(record, true));
-    let selected = records.iter().filter_map(|record| survivors.select(*record));
-    assert_eq!(Vec::from_iter(selected.map(|record| record.offset.0)), [1, 2, 4, 5, 6]);
+    assert_eq!(offsets_of(survivors_of(policy(&[]), 100, &records)), [1, 2, 4, 5, 6]);
 }
 
 #[test]
 fn tombstone_expires_from_its_first_cycle() {
     let policy = policy(&[("delete.retention.ms", "100")]);
-    let cycle_at = |time| Survivors::new(policy, ReplicatedMs(time), Offset(100), 7, 1000);
-    let mut first_cycle = cycle_at(5000);
-    let carried = first_cycle.select(record(0, Some("a"), false)).unwrap();
-    assert_eq!(first_cycle.oldest_tombstone(), ReplicatedMs(5000));
-    assert_eq!(cycle_at(5099).select(carried).unwrap().carried_since, Some(ReplicatedMs(5000)));
-    assert!(cycle_at(5100).select(carried).is_none());
+    let (carried, _) = survivors_of(policy, 1000, &[record(0, Some("a"), false)]);
+    assert_eq!(survivors_of(policy, 5099, &carried).0[0].carried_since, Some(ReplicatedMs(5000)));
+    assert_eq!(offsets_of(survivors_of(policy, 5100, &carried)), [0; 0]);
 }
 
 #[test]
 fn retention_drops_even_the_newest_record_of_a_key() {
     let settings = LogSettings { retention_age_ms: NonZeroU64::new(100), ..LogSettings::default() };
-    let mut survivors = Survivors::new(policy_with(&[], settings), ReplicatedMs(110), Offset(100), 7, 1000);
-    assert_eq!([9, 10].map(|time| survivors.select(record(time, Some("a"), true)).is_some()), [false, true]);
+    let records = [record(9, Some("a"), true), record(10, Some("b"), true)];
+    assert_eq!(offsets_of(survivors_of(policy_with(&[], settings), 110, &records)), [10]);
 }
 
 #[test]
-fn table_of_keys_is_bounded() {
-    let mut survivors = Survivors::new(policy(&[]), ReplicatedMs(0), Offset(100), 7, 200);
-    let is_full = ["a", "a", "b"].map(|key| {
-        survivors.note(&record(0, Some(key), true), true);
-        survivors.is_full()
-    });
-    assert_eq!(is_full, [false, false, true]);
+fn cycle_moves_to_a_later_lane_when_its_work_exceeds_its_size() {
+    let mut schedule = Schedule::default();
+    let lane = |schedule: &Schedule| schedule.turn().map(|turn| turn.lane);
+    schedule.on_due(MIB, at(7));
+    assert_eq!(lane(&schedule), Some(Lane::ALL[0]));
+    assert!(!schedule.end_turn(129 * MIB));
+    assert_eq!((lane(&schedule), schedule.turn().unwrap().deadline), (Some(Lane::ALL[1]), at(7)));
+    assert!(schedule.end_turn(1500 * MIB) && lane(&schedule).is_none());
+    // The next cycle of that partition does not begin in the first lane again.
+    schedule.on_due(MIB, at(8));
+    assert_eq!(lane(&schedule), Some(Lane::ALL[2]));
+    schedule.on_due(u64::MAX, at(9));
+    assert!(schedule.end_turn(u64::MAX));
 }
 
 #[test]
@@ -135,11 +157,11 @@ fn idle_partition_is_inspected_only_after_a_change_or_when_a_cycle_is_due() {
     let mut schedule = Schedule::default();
     let time = ReplicatedMs(0);
     let high_water = Index(9);
-    assert!(schedule.needs_inspection((&policy, 1), high_water, at(0)));
+    assert!(schedule.needs_inspection(&policy, (1, Generation(1)), high_water, at(0)));
     schedule
         .on_idle(Observation { at: at(0), time, high_water, valid_for: None, backlog: backlog(1, 0) }, at(0));
     let mut needs_inspection = |version, high_water, second| {
-        schedule.needs_inspection((&policy, version), Index(high_water), at(second))
+        schedule.needs_inspection(&policy, (version, Generation(1)), Index(high_water), at(second))
     };
     assert!(!needs_inspection(1, 9, 49) && needs_inspection(1, 9, 50));
     assert!(!needs_inspection(1, 10, 4) && needs_inspection(1, 10, 5));
@@ -152,10 +174,14 @@ fn failed_cycles_back_off() {
     let mut schedule = Schedule::default();
     for factor in [1, 2, 4] {
         schedule.on_failed(at(0));
-        let first_inspection =
-            (0..).find(|second| schedule.needs_inspection((&policy, 0), Index(1), at(*second)));
+        let first_inspection = (0..)
+            .find(|second| schedule.needs_inspection(&policy, (0, Generation(0)), Index(1), at(*second)));
         assert_eq!(first_inspection, Some(factor * SETTLE_TIME.as_secs()));
     }
+    assert!(
+        schedule.needs_inspection(&policy, (0, Generation(1)), Index(1), at(0)),
+        "a new leader starts at once"
+    );
 }
 
 #[test]

@@ -45,6 +45,17 @@ pub(super) enum Step {
     AwaitChange(Duration),
 }
 
+/// How far a read has brought a partition.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Progress {
+    /// The draft has all of the partition's records.
+    Complete,
+    /// The draft has taken all that was read, and there is more.
+    HasRoom,
+    /// There may be more records, but another read would add none now.
+    Paused,
+}
+
 /// Converts a size in a request. A negative value counts as 0.
 fn to_bytes(bytes: i32) -> usize {
     bytes.try_into().unwrap_or(0)
@@ -90,6 +101,10 @@ impl Draft {
         self.partitions[&slot].next_offset
     }
 
+    pub(super) fn has_records(&self, slot: Slot) -> bool {
+        !self.partitions[&slot].outcome.records.is_empty()
+    }
+
     /// The bytes that a partition may still add if the response grows to `expected_bytes` first.
     pub(super) fn room(&self, slot: Slot, expected_bytes: usize) -> usize {
         let partition = &self.partitions[&slot];
@@ -104,32 +119,42 @@ impl Draft {
         partition.next_offset == bounds.end
     }
 
-    /// Adds the batches of a read that fit, and otherwise works like [`Self::set_bounds`]. The first batch of a
-    /// response is added even if it exceeds the limits, because the consumer could otherwise never get past it.
-    pub(super) fn add_batches(&mut self, slot: Slot, page: &Records) -> Result<bool, Code> {
+    /// Adds the batches of a read that fit, and records the partition's bounds. The first batch of a response is added
+    /// even if it exceeds the limits, because the consumer could otherwise never get past it.
+    pub(super) fn add_batches(&mut self, slot: Slot, page: &Records) -> Result<Progress, Code> {
         let bounds = Offsets { start: page.bounds.start, end: page.bounds.end };
         self.set_bounds(slot, bounds);
         let PartitionDraft { next_offset, bytes_max, outcome: Outcome { records, .. } } =
             self.partitions.get_mut(&slot).expect("a partition is added when it is visited");
         records.reserve(page.records.iter().map(|buffer| buffer.len()).sum());
-        for (header, payload) in batches::data_entries(page)? {
+        let entries = batches::data_entries(page)?;
+        let mut progress = if entries.is_empty() { Progress::Paused } else { Progress::HasRoom };
+        for (header, payload) in entries {
             let old_len = records.len();
             let offsets = header.covered_offsets();
             // A compaction cycle has ended since the previous read, and this entry repeats records of the response.
             if old_len > 0 && offsets.start < *next_offset {
+                progress = Progress::Paused;
                 break;
+            }
+            // KafkaJS stops for good at a response that has only batches without records. At the end of the log such a
+            // batch is sent, as Kafka does, so that the consumer's position reaches the end.
+            if old_len == 0 && offsets.end < bounds.end && batches::record_count(&header, &payload) == 0 {
+                *next_offset = offsets.end;
+                continue;
             }
             batches::encode_entry(records, &header, &payload)?;
             let used_bytes = self.used_bytes + records.len() - old_len;
             if self.used_bytes > 0 && (used_bytes > self.bytes_max || records.len() > *bytes_max) {
                 records.truncate(old_len);
+                progress = Progress::Paused;
                 break;
             }
             (*next_offset, self.used_bytes) = (offsets.end, used_bytes);
         }
         // Release most of the capacity that was reserved for batches that did not fit.
         records.shrink_to(records.len() * 5 / 4);
-        Ok(*next_offset == bounds.end)
+        Ok(if *next_offset == bounds.end { Progress::Complete } else { progress })
     }
 
     /// Records a partition's error. An error after some records is not reported, because it concerns the offset of the

@@ -20,11 +20,12 @@ use crate::node::LEADER_CHECK_INTERVAL;
 use crate::subscriptions::{Slot, Subscriber};
 use crate::wire::Code;
 use crate::wire::messages::fetch;
-use draft::{Draft, Step};
-use reader::{FOLLOWER_TIMEOUT, Reader};
+use draft::{Draft, Progress, Step};
+use reader::{FOLLOWER_TIMEOUT, Page, Reader};
 use redirects::{Redirects, voter_in_zone};
 use rejections::RecentRejections;
 use session::Session;
+use std::collections::VecDeque;
 use std::time::Duration;
 use tidelog_metadata::PermissionKind;
 use tidelog_node::Pending;
@@ -254,41 +255,51 @@ impl<'a> Fetcher<'a> {
     /// again.
     async fn read_partitions(&mut self, slots: &[Slot], draft: &mut Draft, memory: &mut Reservation<'_>) {
         let node = &self.client.gateway.node;
-        let mut slots = slots.iter().copied().peekable();
+        let mut slots = VecDeque::from_iter(slots.iter().copied());
         let mut may_wait = true;
-        while slots.peek().is_some() {
+        while !slots.is_empty() {
             let mut reads = Vec::new();
             let mut expected_bytes = draft.used_bytes();
             while reads.len() < CONCURRENT_READS_MAX
-                && let Some(&slot) = slots.peek()
+                && let Some(&slot) = slots.front()
             {
-                let bytes = draft.room(slot, expected_bytes).min(APPEND_BYTES_MAX);
-                // A read can return an entry of the maximum size whatever its limit, so that much is reserved. Only a
-                // request that holds no memory waits for it, and visits its partitions again from time to time.
+                let room = draft.room(slot, expected_bytes).min(APPEND_BYTES_MAX);
+                let bytes = self.reader(slot).read_bytes(room);
+                // Only a request that holds no memory waits for it, and visits its partitions again from time to time.
                 let has_room = if expected_bytes == 0 && may_wait {
                     let timeout = draft.remaining_time(node.now()).min(LEADER_CHECK_INTERVAL);
-                    may_wait = node.with_timeout(timeout, memory.grow(APPEND_BYTES_MAX)).await.is_some();
+                    may_wait = node.with_timeout(timeout, memory.grow(bytes)).await.is_some();
                     may_wait
                 } else {
-                    bytes > 0 && memory.try_grow(APPEND_BYTES_MAX)
+                    room > 0 && memory.try_grow(bytes)
                 };
                 // The reads already started may return less than expected, so finish them first.
                 if !has_room && expected_bytes > draft.used_bytes() {
                     break;
                 }
-                slots.next();
-                expected_bytes += if has_room { bytes.max(1) } else { 0 };
+                slots.pop_front();
+                expected_bytes += if has_room { bytes.min(room).max(1) } else { 0 };
                 let reader = self.reader(slot);
                 if has_room || reader.current_bounds().is_none() {
-                    reads.push((slot, reader.begin_read(draft.next_offset(slot), has_room.then_some(bytes))));
+                    let read = reader.begin_read(draft.next_offset(slot), has_room.then_some(bytes));
+                    reads.push((slot, read, bytes < room));
                 } else {
                     self.session.mark(slot);
                 }
             }
-            for (slot, read) in reads {
+            let mut repeated_count = 0;
+            for (slot, read, is_short) in reads {
                 match self.finish_read(slot, read, draft).await {
-                    Ok(true) => {}
-                    Ok(false) => self.session.mark(slot),
+                    Ok(Some(Progress::Complete)) => {}
+                    Ok(Some(Progress::HasRoom)) if !is_short && draft.has_records(slot) => {
+                        self.session.mark(slot)
+                    }
+                    // The read was too small, or found only offsets without records. The partition keeps its turn.
+                    Ok(Some(Progress::HasRoom) | None) => {
+                        slots.insert(repeated_count, slot);
+                        repeated_count += 1;
+                    }
+                    Ok(Some(Progress::Paused)) => self.session.mark(slot),
                     Err(code) => self.fail(slot, code, draft),
                 }
             }
@@ -296,21 +307,26 @@ impl<'a> Fetcher<'a> {
         }
     }
 
-    /// Adds the result of a read to the draft. Returns whether the draft has all of the partition's records.
+    /// Adds the result of a read to the draft. Returns `None` if the read was too small for the first entry.
     async fn finish_read(
         &mut self,
         slot: Slot,
         read: Pending<Box<Records>>,
         draft: &mut Draft,
-    ) -> Result<bool, Code> {
+    ) -> Result<Option<Progress>, Code> {
         let node = &self.client.gateway.node;
         let from = draft.next_offset(slot);
         let mut follower_timeout = self.follower_timeout;
         let page = self.reader(slot).finish_read(node, from, read, &mut follower_timeout).await;
         self.follower_timeout = follower_timeout;
-        let Some(page) = page? else { return Ok(false) };
-        let partition = self.reader(slot).partition();
-        self.rejections.on_success(partition);
-        draft.add_batches(slot, &page)
+        match page? {
+            Page::Records(page) => {
+                let partition = self.reader(slot).partition();
+                self.rejections.on_success(partition);
+                draft.add_batches(slot, &page).map(Some)
+            }
+            Page::TooLarge => Ok(None),
+            Page::Busy => Ok(Some(Progress::Paused)),
+        }
     }
 }

@@ -1,9 +1,12 @@
 //! Tests of compaction by key. They compare what Kafka consumers and native readers get with what was produced.
 
+mod sizes;
+
 use crate::harness::*;
 use bytes::{Buf, Bytes};
 use futures_util::TryStreamExt;
 use std::collections::BTreeMap;
+use std::io::Write;
 use tidelog::reads::Target;
 use tidelog::{NodeId, Offset};
 
@@ -16,6 +19,11 @@ type Records = BTreeMap<u64, KeyValue>;
 pub(crate) fn start(seed: u64) -> Harness {
     let mut harness =
         Harness::new(seed, 3, &[("test_hooks", "kafka.compaction_rate=1MiB"), ("kafka.memory", "16MiB")]);
+    enable_compaction(&mut harness);
+    harness
+}
+
+fn enable_compaction(harness: &mut Harness) {
     let configs = [
         ("cleanup.policy", "compact"),
         ("segment.ms", "1000"),
@@ -32,7 +40,6 @@ pub(crate) fn start(seed: u64) -> Harness {
         vec![incremental_alter_configs::Resource { kind: 2, name: TOPIC.into(), changes: changes.into() }];
     let response = harness.call(1, &incremental_alter_configs::Request { resources, validate_only: false });
     assert_eq!(response.resources[0].code, Code::NONE);
-    harness
 }
 
 /// Encodes a zigzag varint.
@@ -56,6 +63,38 @@ fn take_nullable(input: &mut Bytes) -> Option<Bytes> {
     usize::try_from(take_varint(input)).ok().map(|len| input.split_to(len))
 }
 
+/// Compresses with the codec that has this code in Kafka.
+fn compress(codec: u8, records: &[u8]) -> Vec<u8> {
+    match codec {
+        0 => records.into(),
+        1 => {
+            let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+            encoder.write_all(records).and_then(|()| encoder.finish()).unwrap()
+        }
+        2 => snap::raw::Encoder::new().compress_vec(records).unwrap(),
+        3 => {
+            let mut encoder = lz4_flex::frame::FrameEncoder::new(Vec::new());
+            encoder.write_all(records).unwrap();
+            encoder.finish().unwrap()
+        }
+        _ => zstd::bulk::compress(records, 3).unwrap(),
+    }
+}
+
+fn keyed_batch(codec: u8, records: &[KeyValue]) -> Bytes {
+    let encoded = (0..).zip(records).map(|(index, (key, value))| {
+        // The attributes and the timestamp delta come first, and the number of headers last.
+        let fields =
+            [vec![0, 0], varint(index), nullable(key.as_deref()), nullable(value.as_deref()), vec![0]];
+        nullable(Some(&fields.concat()))
+    });
+    encode_batch(NO_PRODUCER, codec, records.len(), &compress(codec, &Vec::from_iter(encoded).concat()))
+}
+
+fn with_value(keys: impl Iterator<Item = u32>, value: Option<&Bytes>) -> Vec<KeyValue> {
+    keys.map(|key| (Some(Bytes::from(key.to_string())), value.cloned())).collect()
+}
+
 /// Produces one batch, and adds it to `produced`. A value is `value_bytes` long, and 0 makes a tombstone.
 fn produce(
     harness: &mut Harness,
@@ -63,20 +102,37 @@ fn produce(
     keys: impl Iterator<Item = u32>,
     value_bytes: usize,
 ) {
-    let value = (value_bytes > 0).then(|| Bytes::from(format!("{:value_bytes$}", produced.len())));
-    let records = Vec::from_iter(keys.map(|key| (Some(Bytes::from(key.to_string())), value.clone())));
-    let encoded = (0..).zip(&records).flat_map(|(index, (key, value))| {
-        // The attributes and the timestamp delta come first, and the number of headers last.
-        let fields =
-            [vec![0, 0], varint(index), nullable(key.as_deref()), nullable(value.as_deref()), vec![0]];
-        nullable(Some(&fields.concat()))
-    });
-    let batch = encode_batch(NO_PRODUCER, 0, records.len(), &Vec::from_iter(encoded));
+    let mut value = produced.len().to_string().into_bytes();
+    value.resize(value_bytes.max(value.len()), b' ');
+    produce_records(harness, produced, 0, with_value(keys, (value_bytes > 0).then(|| value.into()).as_ref()));
+}
+
+fn produce_records(harness: &mut Harness, produced: &mut Records, codec: u8, records: Vec<KeyValue>) {
+    let batch = keyed_batch(codec, &records);
     let first_offset = (0..100).find_map(|_| {
         let leader = harness.leader();
         harness.produce(leader, batch.clone()).ok()
     });
     produced.extend((first_offset.unwrap() as u64..).zip(records));
+}
+
+/// Fetches from `position`, and returns the codec, the next offset and the number of records of each batch.
+fn fetch_batches(harness: &mut Harness, position: i64) -> Vec<(u8, i64, u32)> {
+    let leader = harness.leader();
+    let response =
+        harness.call(leader, &fetch::Request { max_wait_ms: 0, ..fetch_request(position, 1 << 20) });
+    let mut batches = response.topics[0].partitions[0].records.clone();
+    let next_batch = || {
+        let (base_offset, length) = (batches.try_get_i64().ok()?, batches.get_u32());
+        // Skip the partition leader epoch, the magic and the CRC.
+        let batch = batches.split_to(length as usize).slice(9..);
+        Some((
+            batch[1] & 7,
+            base_offset + i64::from(batch.slice(2..).get_i32()) + 1,
+            batch.slice(36..).get_u32(),
+        ))
+    };
+    std::iter::from_fn(next_batch).collect()
 }
 
 /// Fetches the whole topic, and decodes it as a Kafka consumer does, without any code of the gateway.
@@ -175,12 +231,12 @@ fn records_from_a_cursor_on_are_not_compacted() {
 }
 
 #[test]
-fn more_keys_than_the_table_holds_are_compacted_into_one_set() {
+fn more_keys_than_fit_into_memory_are_compacted_into_one_set() {
     let mut harness = start(4);
     let mut produced = Records::new();
     let log = harness.log();
     harness.run(log.set_cursor("writer", Offset(0))).unwrap();
-    // The table holds 43,690 keys. Each of the two windows has keys that are overwritten at the end.
+    // A run of the sort holds 16,384 keys. The first and the third have keys that are overwritten in the fourth.
     for first_key in (0..50_000).step_by(5000).chain([2500, 44_000]) {
         produce(&mut harness, &mut produced, first_key..first_key + 5000, 1);
     }
@@ -248,4 +304,51 @@ fn power_loss_during_a_cycle_loses_no_key() {
     }
     harness.wait(30 * SECOND);
     assert_eq!(consume(&mut harness), survivors(&produced));
+}
+
+#[test]
+fn survivors_keep_the_codec_of_their_batches() {
+    for codec in 1..=4 {
+        let mut harness = start(codec.into());
+        let mut produced = Records::new();
+        for first_key in [0, 20, 40] {
+            let value = Bytes::from(format!("{first_key:300}"));
+            produce_records(
+                &mut harness,
+                &mut produced,
+                codec,
+                with_value(first_key..first_key + 50, Some(&value)),
+            );
+        }
+        harness.wait(14 * SECOND);
+        assert_eq!(fetch_batches(&mut harness, 0), [(codec, 150, 90)]);
+        assert_eq!(read(&mut harness, 1), survivors(&produced), "codec {codec}");
+    }
+}
+
+/// Regression: KafkaJS stopped at a response that had only a batch without records.
+#[test]
+fn fetch_passes_offsets_without_survivors() {
+    let mut harness = start(7);
+    let mut produced = Records::new();
+    let log = harness.log();
+    // A native record of the largest size has no batch that could cover the offsets before it.
+    harness.run(log.set_cursor("writer", Offset(0))).unwrap();
+    produce(&mut harness, &mut produced, 0..1, 10);
+    harness.run(log.append(vec![0; tidelog_types::limits::PAYLOAD_BYTES_MAX])).unwrap();
+    [0, 1, 1].into_iter().for_each(|key| produce(&mut harness, &mut produced, key..key + 1, 800 << 10));
+    harness.wait(2 * SECOND);
+    harness.run(log.set_cursor("writer", Offset(5))).unwrap();
+    harness.wait(40 * SECOND);
+    let responses = [0, 1, 2, 3].map(|position| fetch_batches(&mut harness, position));
+    assert_eq!(responses, [[(0, 2, 1)], [(0, 2, 1)], [(0, 3, 1)], [(0, 5, 1)]]);
+}
+
+#[test]
+fn record_that_could_not_be_carried_is_rejected() {
+    let mut harness = start(8);
+    let half = Bytes::from(vec![0; 1 << 20]);
+    let leader = harness.leader();
+    let batch = keyed_batch(4, &[(Some(half.clone()), Some(half))]);
+    assert_eq!(harness.produce(leader, batch), Err(Code::MESSAGE_TOO_LARGE));
 }

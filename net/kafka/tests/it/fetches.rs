@@ -11,7 +11,7 @@ use tidelog_metadata::{AccountChange, Grant, PermissionKind};
 
 /// The longest wait that the gateway allows, which no test expects to pass.
 const LONG_WAIT_MS: i32 = 30_000;
-/// Leaves room for three reads, each of which reserves 2 MiB.
+/// Leaves room for three reads of the largest size, or about 200 of the smallest.
 const LITTLE_MEMORY: (&str, &str) = ("kafka.memory", "16MiB");
 
 /// Starts one broker whose `TOPIC` has this many partitions.
@@ -276,7 +276,7 @@ fn fetch_waits_for_memory_only_until_its_deadline() {
     let mut consumer = Consumer::open(harness, leader, 1);
     // The first read of a connection needs a quorum, so these requests hold their memory while the leader is cut off.
     harness.cluster.isolate(NodeId(leader as u64));
-    let stuck = [(); 4].map(|()| harness.net.connect(leader));
+    let stuck = [(); 256].map(|()| harness.net.connect(leader));
     stuck.iter().for_each(|connection| connection.send(&request(0, from_start(1))));
     harness.wait(SECOND / 10);
     consumer.send(request(200, []));
@@ -295,4 +295,28 @@ fn requests_that_wait_for_large_minimum_size_leave_memory_for_others() {
     greedy.iter().for_each(|connection| connection.send(&insatiable));
     harness.wait(SECOND / 10);
     assert_eq!(with_records(&harness.call(1, &request(500, from_start(1)))), [0]);
+}
+
+/// Regression: every read reserved 2 MiB, so most of these responses were empty.
+#[test]
+fn simultaneous_small_fetches_all_get_their_records() {
+    let harness = &mut broker_with_partitions(32, &[]);
+    (0..32).for_each(|index| produce_to(harness, 1, index, "small"));
+    let mut connections = [(); 60].map(|()| harness.net.connect(1));
+    connections.iter().for_each(|connection| connection.send(&request(0, from_start(32))));
+    for connection in &mut connections {
+        assert_eq!(with_records(&receive(harness, connection, SECOND)), Vec::from_iter(0..32));
+    }
+}
+
+/// The first read of a partition is small, and the request has no time to wait for another attempt.
+#[test]
+fn response_is_filled_whatever_the_sizes_of_the_batches() {
+    let harness = &mut broker_with_partitions(2, &[]);
+    for (index, bytes) in [(0, 10), (0, 100 << 10), (0, 10), (0, 900 << 10), (1, 1500 << 10), (1, 10)] {
+        produce_to(harness, 1, index, &"x".repeat(bytes));
+    }
+    let response = harness.call(1, &request(0, from_start(2)));
+    let kibibytes = Vec::from_iter(partitions(&response).map(|partition| partition.records.len() >> 10));
+    assert_eq!(kibibytes, [1000, 1500]);
 }

@@ -273,7 +273,12 @@ impl Harness {
                 };
                 let background =
                     join(only_when_woken(gateway.run()), only_when_woken(gateway.wake_fetches()));
-                let background = join(background, only_when_woken(gateway.compact()));
+                let background = join(
+                    background,
+                    only_when_woken(
+                        gateway.compact(Box::new(|| Ok(Box::new(std::io::Cursor::new(Vec::new()))))),
+                    ),
+                );
                 join(background, new_connections.for_each_concurrent(None, serve)).await;
             }),
         );

@@ -460,6 +460,7 @@ mod tests {
                 from: Start::First,
                 to: None,
                 bytes_max,
+                is_strict: false,
                 consistency: ConsistencyLevel::Local,
                 wait_policy: Default::default(),
             });

@@ -265,6 +265,7 @@ fn tail_moves_on_when_replica_is_removed() {
         from: first.offsets.end.into(),
         to: None,
         bytes_max: 1,
+        is_strict: false,
         consistency: ConsistencyLevel::Local,
         wait_policy: WaitPolicy { time: Duration::from_secs(20), until: Until::FirstRecord },
     });

@@ -179,6 +179,7 @@ fn reads_waiting_at_wrong_shard_do_not_block_others() {
         from: end_offset.into(),
         to: None,
         bytes_max: 1,
+        is_strict: false,
         consistency: ConsistencyLevel::Local,
         wait_policy,
     });

@@ -11,7 +11,7 @@ use tidelog_client::{LogOptions, Offset, Partition};
 use tidelog_protocol::carried::{SetBuilder, StoredRecord};
 use tidelog_protocol::{Operation, Request, Write};
 use tidelog_testing::TestCluster;
-use tidelog_types::{Compaction, Index};
+use tidelog_types::{Compaction, Index, Offsets};
 
 /// Runs a cycle over the whole log, which keeps every third record in an entry of its own. Returns the last entry of
 /// the new set, which the next cycle `replaces`.
@@ -20,7 +20,8 @@ fn compact(cluster: &mut TestCluster, log: &Partition, replaces: Index) -> Index
     let description = cluster.run(log.describe()).unwrap();
     let start = description.bounds.start;
     let end = description.bounds.end;
-    let mut builder = SetBuilder::new(end.0, start);
+    let mut builder =
+        SetBuilder::new(end.0, Offsets { start, end }, description.bounds.recovery_epoch, |_, _| None);
     let records = cluster.run(log.read(..).try_collect::<Vec<_>>()).unwrap();
     for record in records.iter().filter(|record| record.offset.0 % 3 == 2) {
         builder.push(&StoredRecord::native(record.offset, record.timestamp, &record.payload)).unwrap();

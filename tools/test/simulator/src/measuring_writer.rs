@@ -82,6 +82,7 @@ impl MeasuringWriter {
             from: Start::End,
             to: None,
             bytes_max: 1 << 10,
+            is_strict: false,
             consistency: ConsistencyLevel::Local,
             wait_policy: WaitPolicy { time: TIMEOUT, until: Until::FirstRecord },
         });

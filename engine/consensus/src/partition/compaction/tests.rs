@@ -7,7 +7,7 @@ use crate::{Admitted, Effects, Proposal, Rejection, Replica, RestoredState};
 use core::num::NonZeroU64;
 use core::ops::Range;
 use tidelog_types::{
-    Authority, BatchHead, Carried, CarriedSet, Compaction, Control, EntryMeta, Generation, Index,
+    Authority, BatchHead, Carried, CarriedSet, Compaction, Control, Cycle, EntryMeta, Generation, Index,
     LogSettings, Offset, OffsetAndEpoch, Offsets, Position, RecoveryEpoch, ReplicatedMs,
 };
 
@@ -25,10 +25,10 @@ impl Partition {
         log
     }
 
-    /// Returns whether the entry is new.
+    /// Returns whether the entry is new. `cycle` has the number and the end of its cycle.
     fn carry_bytes(
         &mut self,
-        cycle: u64,
+        cycle: (u64, u64),
         offsets: Range<u64>,
         payload_len: usize,
     ) -> Result<bool, Rejection> {
@@ -39,14 +39,14 @@ impl Partition {
         result.map(|entry| entry.is_some())
     }
 
-    fn carry(&mut self, cycle: u64, offsets: Range<u64>) -> Result<bool, Rejection> {
+    fn carry(&mut self, cycle: (u64, u64), offsets: Range<u64>) -> Result<bool, Rejection> {
         self.carry_bytes(cycle, offsets, 64)
     }
 
     /// Runs cycle 1, whose entries 6 and 7 cover the offsets 0 to 8 and 8 to 20.
     fn compacted(settings: LogSettings) -> Partition {
         let mut log = Partition::with_records(settings);
-        assert_eq!([log.carry(1, 0..8), log.carry(1, 8..20)], [Ok(true); 2]);
+        assert_eq!([log.carry((1, 20), 0..8), log.carry((1, 20), 8..20)], [Ok(true); 2]);
         log.request_receipt(compact(1, 20, 0)).unwrap();
         log
     }
@@ -67,9 +67,10 @@ impl Partition {
     }
 }
 
-fn carried_entry(index: u64, cycle: u64, offsets: Range<u64>) -> EntryMeta {
+fn carried_entry(index: u64, (number, end): (u64, u64), offsets: Range<u64>) -> EntryMeta {
     let newest = ReplicatedMs(if offsets.end <= 10 { 0 } else { 1000 });
     let offsets = Offsets { start: Offset(offsets.start), end: Offset(offsets.end) };
+    let cycle = Cycle { number, end: Offset(end), ..Cycle::default() };
     let control = Control::Carried(Carried { offsets, cycle, newest, batch_bytes: 40 });
     EntryMeta { batch: BatchHead::NONE, ..with_control(control, entry(index, 1, 0)) }
 }
@@ -90,10 +91,10 @@ fn cycle_releases_entries_but_no_offsets() {
     let mut log = Partition::compacted(LogSettings::default());
     assert_eq!(log.layout(), (5, 0, set(6, 7, 20)));
     assert!(matches!(log.propose(compact(1, 20, 0)), Ok(Admitted::Existing(_))));
-    assert_eq!([log.carry(1, 8..20), log.carry(2, 0..30)], [Ok(false), Ok(true)]);
+    assert_eq!([log.carry((1, 20), 8..20), log.carry((2, 30), 0..30)], [Ok(false), Ok(true)]);
     log.request_receipt(compact(2, 30, 7)).unwrap();
     let (first_retained, start, carried) = log.layout();
-    assert!(first_retained > 5, "{first_retained}");
+    assert!(first_retained > 7, "the previous set is released, but the log begins at {first_retained}");
     assert_eq!((start, carried), (0, set(9, 9, 30)));
     assert_eq!(log.request_receipt(simple_append(1)).unwrap().offset, Offset(30));
 }
@@ -101,33 +102,60 @@ fn cycle_releases_entries_but_no_offsets() {
 #[test]
 fn incomplete_cycle_has_no_effect() {
     let mut log = Partition::with_records(LogSettings::default());
-    assert_eq!(log.carry(1, 0..31), Err(Rejection::BeyondEnd { end: Offset(30) }));
-    log.carry(1, 0..8).unwrap();
-    assert!(log.carry(1, 9..20).is_err(), "offset 8 would be missing");
+    assert_eq!(log.carry((1, 31), 0..8), Err(Rejection::BeyondEnd { end: Offset(30) }));
+    assert!(log.carry((1, 20), 1..8).is_err(), "offset 0 would be missing");
+    log.carry((1, 20), 0..8).unwrap();
+    assert!(log.carry((1, 20), 9..20).is_err(), "offset 8 would be missing");
+    assert!(log.carry((1, 20), 8..30).is_err() && log.carry((1, 30), 8..30).is_err(), "the end is fixed");
     log.expect_failed_cycle(compact(1, 20, 0));
-    // Another cycle comes between the two entries of cycle 1.
-    assert_eq!([log.carry(2, 0..8), log.carry(1, 8..20)], [Ok(true); 2]);
-    log.expect_failed_cycle(compact(1, 20, 0));
-    log.expect_failed_cycle(compact(2, 8, 0));
+    log.expect_failed_cycle(compact(1, 8, 0));
     assert_eq!(log.replica.state().carried(), None);
 }
 
+/// Regression: every new leader began a cycle of its own, and the copies filled the disks.
 #[test]
-fn cycle_that_read_an_older_set_or_older_settings_has_no_effect() {
+fn interrupted_cycle_must_be_continued_until_a_trim_passes_its_end() {
+    let mut log = Partition::with_records(LogSettings::default());
+    log.carry((1, 20), 0..8).unwrap();
+    let open = |log: &Partition| {
+        log.replica.compaction_state().open.map(|last| (last.offsets.end.0, last.cycle.end.0))
+    };
+    for start in [0, 7, 19] {
+        log.request_receipt(trim(start)).unwrap();
+        assert_eq!(open(&log), Some((8, 20)));
+        assert!(log.carry((2, 30), start..30).is_err());
+    }
+    log.request_receipt(trim(20)).unwrap();
+    assert_eq!((open(&log), log.carry((2, 30), 20..30)), (None, Ok(true)));
+    log.request_receipt(compact(2, 30, 0)).unwrap();
+    assert_eq!(open(&log), None);
+}
+
+/// The set was appended after offset 30, so a cycle that ends earlier would leave it on the disks.
+#[test]
+fn new_cycle_must_release_the_previous_set() {
     let mut log = Partition::compacted(LogSettings::default());
-    log.carry(2, 0..30).unwrap();
+    assert_eq!(log.replica.compaction_state().end_min, Offset(30));
+    assert!(log.carry((2, 29), 0..29).is_err());
+    assert_eq!(log.carry((2, 30), 0..29), Ok(true));
+}
+
+#[test]
+fn cycle_ends_only_with_the_current_set_and_settings() {
+    let mut log = Partition::compacted(LogSettings::default());
+    log.carry((2, 30), 0..30).unwrap();
     log.expect_failed_cycle(compact(2, 30, 0));
-    log.carry(3, 0..10).unwrap();
-    log.expect_failed_cycle(compact(3, 10, 7));
-    log.carry(4, 0..30).unwrap();
     log.request_receipt(Proposal::Settings { version: 2, settings: LogSettings::default() }).unwrap();
-    log.expect_failed_cycle(compact(4, 30, 7));
+    log.expect_failed_cycle(compact(2, 30, 7));
+    let Proposal::Compact { request, hint } = compact(2, 30, 7) else { unreachable!() };
+    log.request_receipt(Proposal::Compact { request: Compaction { settings_version: 2, ..request }, hint })
+        .unwrap();
 }
 
 #[test]
 fn cursor_holds_compaction_back() {
     let mut log = Partition::with_records(LogSettings::default());
-    log.carry(1, 0..20).unwrap();
+    log.carry((1, 20), 0..20).unwrap();
     log.request_receipt(cursor("a", Some(19), 0)).unwrap();
     let expected = Rejection::HeldByCursor { name: "a".parse().unwrap(), offset: Offset(19) };
     assert_eq!(log.expect_rejection(compact(1, 20, 0)), expected);
@@ -139,8 +167,10 @@ fn cursor_holds_compaction_back() {
 fn trim_retains_the_rest_of_the_set() {
     let mut log = Partition::compacted(LogSettings::default());
     for (offset, expected_set) in [(7, set(6, 7, 20)), (8, set(7, 7, 20)), (19, set(7, 7, 20)), (20, None)] {
+        log.clock = clock(2000);
         log.request_receipt(trim(offset)).unwrap();
         assert_eq!(log.layout(), (5, offset, expected_set));
+        assert_eq!(log.replica.state().compacted_at().0, expected_set.map_or(0, |_| 1000));
     }
 }
 
@@ -156,15 +186,28 @@ fn retention_removes_only_expired_entries_of_the_set() {
 }
 
 #[test]
-fn quota_counts_the_set_but_blocks_no_cycle() {
+fn quota_counts_the_set_but_does_not_keep_it_from_shrinking() {
     let mut log =
         Partition::with_records(LogSettings { quota_bytes: NonZeroU64::new(700), ..LogSettings::default() });
-    log.carry_bytes(1, 0..30, 640).unwrap();
+    log.carry_bytes((1, 30), 0..30, 640).unwrap();
     log.request_receipt(compact(1, 30, 0)).unwrap();
     assert_eq!(log.expect_rejection(simple_append(1)), Rejection::QuotaExceeded { quota: 700 });
-    log.carry(2, 0..30).unwrap();
+    log.carry((2, 30), 0..30).unwrap();
     log.request_receipt(compact(2, 30, 6)).unwrap();
     log.request_receipt(simple_append(1)).unwrap();
+}
+
+/// Regression: survivors that compressed badly took a hundred times the quota.
+#[test]
+fn cycle_takes_at_most_a_tenth_more_than_the_quota() {
+    let mut log = Partition::with_records(LogSettings {
+        quota_bytes: NonZeroU64::new(10_240),
+        ..LogSettings::default()
+    });
+    // The limit is 12,288 bytes, and each entry takes 128 bytes beside its payload.
+    assert_eq!(log.carry_bytes((1, 30), 0..10, 8064), Ok(true));
+    assert!(log.carry_bytes((1, 30), 10..30, 3969).is_err());
+    assert_eq!(log.carry_bytes((1, 30), 10..30, 3968), Ok(true));
 }
 
 #[test]
@@ -175,12 +218,12 @@ fn missing_entry_is_neither_skipped_nor_released() {
         [7, 8, 19, 20].map(|offset| directory.find(whole_set, Offset(offset)).map(Index::get))
     };
     // Entry 7 was corrupt before the replica read it.
-    directory.insert(&carried_entry(6, 1, 0..8));
-    directory.insert(&carried_entry(8, 1, 20..30));
+    directory.insert(&carried_entry(6, (1, 30), 0..8));
+    directory.insert(&carried_entry(8, (1, 30), 20..30));
     assert_eq!(find_all(&directory), [Some(6), None, None, Some(8)]);
     assert_eq!(directory.remainder(whole_set, Offset(10)).first, Index(7));
     assert_eq!(directory.newest_set(Offset(0), ReplicatedMs(0)), None);
-    directory.insert(&carried_entry(7, 1, 8..20));
+    directory.insert(&carried_entry(7, (1, 30), 8..20));
     assert_eq!(find_all(&directory), [Some(6), Some(7), Some(7), Some(8)]);
     // A recovery loses the end of the log.
     directory.truncate(Index(7));
@@ -198,7 +241,7 @@ fn cycle_that_read_records_which_a_recovery_has_lost_has_no_effect() {
         position: Position::new(Index(last.index.0 + 2), Generation(generation)),
         prev_generation: Generation(generation),
         offset: Offset(31),
-        ..carried_entry(1, 1, 0..31)
+        ..carried_entry(1, (1, 31), 0..31)
     };
     for entry in [first_of_epoch, carried] {
         log.replica
@@ -214,14 +257,29 @@ fn cycle_that_read_records_which_a_recovery_has_lost_has_no_effect() {
     assert_eq!(result, Err(Rejection::Diverged { end: Offset(30) }));
 }
 
+/// Another leader would end that cycle without knowing when its entries were read.
 #[test]
-fn garbage_of_a_failed_cycle_is_released_by_the_next_cycle_even_after_a_seal() {
+fn entry_from_records_which_a_recovery_has_lost_is_rejected() {
     let mut log = Partition::with_records(LogSettings::default());
-    log.carry(1, 0..8).unwrap();
+    let last = log.replica.log().last();
+    let first_of_epoch = entry(last.index.0 + 1, Generation::PER_RECOVERY_EPOCH, last.generation.0);
+    let first_of_epoch = EntryMeta { offset: Offset(30), timestamp: ReplicatedMs(1000), ..first_of_epoch };
+    log.replica.durability_mut().log_mut().append(&first_of_epoch).unwrap();
+    let Control::Carried(carried) = carried_entry(1, (1, 31), 0..8).control else { unreachable!() };
+    let check =
+        |epoch| super::CompactionRules(log.replica.log()).check_carried(carried, 1, RecoveryEpoch(epoch));
+    assert_eq!(check(0), Err(Rejection::Diverged { end: Offset(30) }));
+    assert!(check(1).is_ok());
+}
+
+#[test]
+fn interrupted_cycle_can_end_after_a_seal() {
+    let mut log = Partition::with_records(LogSettings::default());
+    log.carry((1, 30), 0..8).unwrap();
     log.request_receipt(Proposal::Seal { authority: Authority::Force }).unwrap();
-    log.carry(2, 0..30).unwrap();
-    log.request_receipt(compact(2, 30, 0)).unwrap();
-    assert_eq!(log.layout(), (8, 0, set(8, 8, 30)));
+    log.carry((1, 30), 8..30).unwrap();
+    log.request_receipt(compact(1, 30, 0)).unwrap();
+    assert_eq!(log.layout().0, 6);
 }
 
 #[test]
@@ -232,6 +290,7 @@ fn checkpoint_has_the_set_and_its_directory() {
     let replica = Replica::new(config(), RestoredState::load(&checkpoint).unwrap(), log.clock);
     let carried = replica.log().newest_state().carried();
     assert_eq!(carried, set(6, 7, 20));
+    assert_eq!(replica.log().carried().last(), log.replica.log().carried().last());
     assert_eq!(
         [0, 7, 8, 19, 20]
             .map(|offset| replica.log().carried_entry(carried.unwrap(), Offset(offset)).map(Index::get)),

@@ -10,16 +10,27 @@
 use crate::codec::{DecodeError, NumberReader, put_u64};
 use core::num::NonZeroU64;
 use tidelog_types::memory::LazyBox;
-use tidelog_types::{CarriedSet, Control, EntryMeta, Index, Offset, Offsets, ReplicatedMs};
+use tidelog_types::{Carried, CarriedSet, Control, Cycle, EntryMeta, Index, Offset, Offsets, ReplicatedMs};
 
-/// One carried entry. See [`tidelog_types::Carried`] for its fields.
+/// One carried entry. See [`Carried`] for its fields.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct CarriedEntry {
     pub(crate) index: Index,
     pub(crate) offsets: Offsets,
-    pub(crate) cycle: u64,
+    pub(crate) cycle: Cycle,
     newest: ReplicatedMs,
     bytes: u64,
+    /// The end of the log's records when the entry was appended. The entry is released together with those records.
+    pub(crate) log_end: Offset,
+    /// The stored size of the cycle's entries up to this one. It omits any that were missing when this one was added.
+    pub(crate) cycle_bytes: u64,
+}
+
+impl CarriedEntry {
+    /// Returns the entry's content, except for the length of its batch.
+    pub(crate) fn to_carried(self) -> Carried {
+        Carried { offsets: self.offsets, cycle: self.cycle, newest: self.newest, batch_bytes: 0 }
+    }
 }
 
 /// The retained carried entries, in ascending order of index.
@@ -34,13 +45,14 @@ impl CarriedDirectory {
     /// Records a new or repaired entry, if it is a carried entry that is not recorded yet.
     #[inline(never)]
     pub(crate) fn insert(&mut self, entry: &EntryMeta) {
-        let Control::Carried(tidelog_types::Carried { offsets, cycle, newest, .. }) = entry.control else {
-            return;
-        };
+        let Control::Carried(Carried { offsets, cycle, newest, .. }) = entry.control else { return };
         let index = entry.position.index;
         let bytes = entry.record_bytes.into();
         if let Err(slot) = self.0.binary_search_by_key(&index, |entry| entry.index) {
-            self.0.insert(slot, CarriedEntry { index, offsets, cycle, newest, bytes });
+            let previous = self.0[..slot].last().filter(|previous| previous.cycle.number == cycle.number);
+            let cycle_bytes = previous.map_or(0, |previous| previous.cycle_bytes).saturating_add(bytes);
+            let log_end = entry.offset;
+            self.0.insert(slot, CarriedEntry { index, offsets, cycle, newest, bytes, log_end, cycle_bytes });
         }
     }
 
@@ -64,6 +76,11 @@ impl CarriedDirectory {
         self.0.last()
     }
 
+    /// Returns the last entry that precedes all records from `offset` on.
+    pub(crate) fn last_before(&self, offset: Offset) -> Option<&CarriedEntry> {
+        self.0[..self.0.partition_point(|entry| entry.log_end <= offset)].last()
+    }
+
     fn entries_from(&self, first: Index) -> &[CarriedEntry] {
         &self.0[self.0.partition_point(|entry| entry.index < first)..]
     }
@@ -77,8 +94,9 @@ impl CarriedDirectory {
     pub(crate) fn newest_set(&self, start: Offset, oldest_tombstone: ReplicatedMs) -> Option<CarriedSet> {
         let last = self.last().filter(|last| start < last.offsets.end)?;
         let entries = &self.0[self.0.iter().rposition(|entry| entry.offsets.start <= start)?..];
-        let is_contiguous = entries
-            .is_sorted_by(|entry, next| entry.cycle == next.cycle && entry.offsets.end == next.offsets.start);
+        let is_contiguous = entries.is_sorted_by(|entry, next| {
+            entry.cycle.number == next.cycle.number && entry.offsets.end == next.offsets.start
+        });
         is_contiguous.then_some(CarriedSet {
             first: entries[0].index,
             last: last.index,
@@ -129,10 +147,10 @@ impl CarriedDirectory {
     pub(crate) fn encode(&self, first: Index, out: &mut Vec<u8>) {
         let entries = self.entries_from(first);
         put_u64(out, entries.len() as u64);
-        for &CarriedEntry { index, offsets, cycle, newest, bytes } in entries {
-            for number in [index.0, offsets.start.0, offsets.end.0, cycle, newest.0, bytes] {
-                put_u64(out, number);
-            }
+        for &CarriedEntry { index, offsets, cycle, newest, bytes, log_end, cycle_bytes } in entries {
+            let of_entry = [index.0, offsets.start.0, offsets.end.0, newest.0, bytes, log_end.0];
+            let of_cycle = [cycle.number, cycle.end.0, cycle.oldest_tombstone.0, cycle_bytes];
+            of_entry.into_iter().chain(of_cycle).for_each(|number| put_u64(out, number));
         }
     }
 
@@ -141,16 +159,21 @@ impl CarriedDirectory {
     /// # Errors
     /// If the bytes are not valid.
     pub(crate) fn decode(input: &mut NumberReader<'_>, last: Index) -> Result<CarriedDirectory, DecodeError> {
-        const ENTRY_BYTES: usize = 48;
+        const ENTRY_BYTES: usize = 80;
         let mut directory = CarriedDirectory::default();
         for _ in 0..input.count(ENTRY_BYTES)? {
-            let [index, start, end, cycle, newest, bytes] = input.numbers()?;
+            let [index, start, end, newest, bytes, log_end] = input.numbers()?;
+            let [number, cycle_end, oldest_tombstone, cycle_bytes] = input.numbers()?;
+            let cycle =
+                Cycle { number, end: Offset(cycle_end), oldest_tombstone: ReplicatedMs(oldest_tombstone) };
             let index = Index(index);
             let offsets = Offsets { start: Offset(start), end: Offset(end) };
             if index > last || directory.last().is_some_and(|previous| previous.index >= index) {
                 return Err(DecodeError::Contradiction("carried entries"));
             }
-            directory.0.push(CarriedEntry { index, offsets, cycle, newest: ReplicatedMs(newest), bytes });
+            let newest = ReplicatedMs(newest);
+            let log_end = Offset(log_end);
+            directory.0.push(CarriedEntry { index, offsets, cycle, newest, bytes, log_end, cycle_bytes });
         }
         Ok(directory)
     }

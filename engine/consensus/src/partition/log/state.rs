@@ -163,7 +163,8 @@ pub struct PartitionState {
     recovery_epochs: Vec<(RecoveryEpoch, Offset)>,
     possible_loss: Option<Box<PossibleLoss>>,
     imported: Option<Box<ImportedState>>,
-    carried: Option<Box<CarriedSet>>,
+    /// The set, with the time at which its cycle ended.
+    carried: Option<Box<(CarriedSet, ReplicatedMs)>>,
 }
 
 impl ConstDefault for PartitionState {
@@ -198,7 +199,12 @@ impl PartitionState {
     /// The entries that hold the first records, if the log has been compacted.
     #[inline]
     pub fn carried(&self) -> Option<CarriedSet> {
-        self.carried.as_deref().copied()
+        self.carried.as_ref().map(|carried| carried.0)
+    }
+
+    /// The time at which the cycle of the [carried set](Self::carried) ended, or 0 if there is no set.
+    pub fn compacted_at(&self) -> ReplicatedMs {
+        self.carried.as_ref().map_or(ReplicatedMs(0), |carried| carried.1)
     }
 
     /// The fencing token that appends need, if the partition's writer has been acquired.
@@ -323,7 +329,9 @@ impl PartitionState {
                 // A restore first imports a gap in place of the set's offsets, so the set must lower the start again.
                 let is_restored_set = carried.is_some() && self.is_restoring();
                 self.start = if is_restored_set { offset } else { self.start.max(offset) };
-                self.carried = carried.map(Box::new);
+                let is_same_set = carried.map(|set| set.last) == self.carried().map(|set| set.last);
+                let compacted_at = if is_same_set { self.compacted_at() } else { change.timestamp };
+                self.carried = carried.map(|set| Box::new((set, compacted_at)));
                 // An admin may trim past the cursors of backups, which then move to the new start.
                 let backup_cursors = self
                     .cursors
@@ -388,7 +396,9 @@ impl PartitionState {
         [self.start.0, self.writer, flags]
             .into_iter()
             .chain(self.imported.iter().flat_map(|state| [state.end.0, state.chunks, state.received]))
-            .chain(self.carried.iter().flat_map(|set| set.to_words()))
+            .chain(
+                self.carried.iter().flat_map(|carried| carried.0.to_words().into_iter().chain([carried.1.0])),
+            )
             .chain(self.possible_loss.iter().flat_map(|loss| [loss.first_offset.0, loss.recovery_epoch.0]))
             .chain([self.sealed.is_some().into()])
             .chain(self.sealed.map(Offset::get))
@@ -427,7 +437,7 @@ impl PartitionState {
         }
         if flags & 8 != 0 {
             let set = CarriedSet::from_words(input.numbers()?).filter(|set| start < set.end);
-            state.carried = Some(Box::new(set.ok_or(INVALID)?));
+            state.carried = Some(Box::new((set.ok_or(INVALID)?, ReplicatedMs(input.number()?))));
         }
         if flags & 16 != 0 {
             let first_offset = Offset(input.number()?);

@@ -352,19 +352,19 @@ impl<'a> Client<'a> {
             Control::Carried(carried) => Some(carried),
             _ => None,
         });
-        let (cycle, start) = match (last, self.dice.below(10)) {
+        let (cycle, start, cycle_end) = match (last, self.dice.below(10)) {
             (Some(last), 0..4) => {
                 let end = self.near(last.offsets.end.0);
                 let replaces = self.near(state.carried().map_or(0, |set| set.last.0));
                 let version = self.near(state.settings_version().unwrap_or(0));
-                let (end, cycle) = (self.with_epoch(end), last.cycle);
+                let (end, cycle) = (self.with_epoch(end), last.cycle.number);
                 return format!("compact {node} {end} cycle {cycle} replaces {replaces} version {version}");
             }
-            (Some(last), 4..8) => (last.cycle, last.offsets.end.0),
-            _ => (self.replica().watermarks().last.0, state.start().0),
+            (Some(last), 4..8) => (last.cycle.number, last.offsets.end.0, last.cycle.end.0),
+            _ => (self.replica().watermarks().last.0, state.start().0, self.near(self.end())),
         };
-        let count = 1 + self.dice.below(self.end().saturating_sub(start));
-        format!("import {node} carried at {} count {count} cycle {cycle}", self.near(start))
+        let count = 1 + self.dice.below(cycle_end.saturating_sub(start));
+        format!("import {node} carried at {} count {count} cycle {cycle} until {cycle_end}", self.near(start))
     }
 
     /// Returns a step of a restore.

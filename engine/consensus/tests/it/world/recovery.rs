@@ -4,8 +4,8 @@ use super::disk::StoredEntry;
 use super::{ELECTION_TIMEOUT, World};
 use tidelog_consensus::Proposal;
 use tidelog_types::{
-    BatchHead, Carried, Compaction, Control, EntryMeta, Index, LogSettings, NodeId, Offsets, PartitionId,
-    Position, RecordHeader, RecordKind, RecoveryEpoch, Suspended,
+    BatchHead, Carried, Compaction, Control, Cycle, EntryMeta, Index, LogSettings, NodeId, Offsets,
+    PartitionId, Position, RecordHeader, RecordKind, RecoveryEpoch, Suspended,
 };
 
 impl World {
@@ -134,7 +134,7 @@ impl World {
             let offsets = Offsets { start, end: last.offsets().end };
             let control = Control::Carried(Carried {
                 offsets,
-                cycle: last.position.index.0,
+                cycle: Cycle { number: last.position.index.0, end: offsets.end, ..Cycle::default() },
                 newest: last.timestamp,
                 batch_bytes: 40,
             });
@@ -156,7 +156,7 @@ impl World {
             return; // a backup has its cursors after its carried set
         }
         let request = Compaction {
-            cycle: carried.cycle,
+            cycle: carried.cycle.number,
             end: carried.offsets.end.into(),
             replaces: state.carried().map_or(Index::ZERO, |set| set.last),
             settings_version: state.settings_version().unwrap_or(0),
@@ -172,7 +172,9 @@ impl World {
         let node = self.node_mut(id);
         let (Some(replica), Some(last)) = (&mut node.replica, node.disk.log().last()) else { return };
         let mut effects = Default::default();
-        let entry = entry_after(&last.meta);
+        let mut entry = entry_after(&last.meta);
+        // The generation of a carried entry says in which recovery epoch its records were read.
+        entry.position.generation = replica.generation();
         if entry.kind == RecordKind::Data && replica.log().newest_state().writer().is_some() {
             return; // a backup has the writer's token after its records
         }

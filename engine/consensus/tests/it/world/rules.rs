@@ -359,7 +359,7 @@ impl Rules {
     ) -> bool {
         let state = &self.state;
         responses.tolerated.extend([BAD_COMPACTION, Rejection::BelowStart { start: state.start }]);
-        let last_carried = self.last_carried.filter(|(_, carried)| carried.cycle == request.cycle);
+        let last_carried = self.last_carried.filter(|(_, carried)| carried.cycle.number == request.cycle);
         if last_carried.is_some_and(|(index, _)| state.carried.is_some_and(|set| set.last == index)) {
             return control.is_none(); // the cycle has already ended
         }
@@ -374,7 +374,7 @@ impl Rules {
         let mut covered_to = offset;
         for entry in &leader.log[set.first.prev().0 as usize..set.last.0 as usize] {
             if let Control::Carried(Carried { offsets, cycle, .. }) = entry.meta.control {
-                if cycle != request.cycle || offsets.start > covered_to {
+                if cycle.number != request.cycle || offsets.start > covered_to {
                     return false;
                 }
                 covered_to = offsets.end;
@@ -387,10 +387,10 @@ impl Rules {
     fn judge_carried(&self, carried: Carried, leader: &Leader, responses: &mut AllowedResponses) {
         let end = self.state.end;
         responses.tolerated.push(BAD_COMPACTION);
-        responses.reject_if(carried.offsets.end > end, Rejection::BeyondEnd { end });
+        responses.reject_if(carried.offsets.end.max(carried.cycle.end) > end, Rejection::BeyondEnd { end });
         if let Some((index, last)) = self.last_carried
             && index >= self.first_retained.max(leader.low_water)
-            && last.cycle == carried.cycle
+            && last.cycle.number == carried.cycle.number
             && last.offsets.end < carried.offsets.end
         {
             responses.reject_if(carried.offsets.start != last.offsets.end, BAD_COMPACTION);

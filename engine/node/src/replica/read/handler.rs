@@ -214,6 +214,13 @@ impl ReadHandler<'_> {
     }
 
     fn respond_with_records(&mut self, read: PendingRead, offsets: Offsets, records: Vec<Bytes>) {
+        if read.is_strict
+            && let bytes = records.iter().map(Bytes::len).sum::<usize>()
+            && bytes > read.bytes_max
+        {
+            let error = RequestError::TooLarge { bytes: bytes as u64, limit: read.bytes_max as u64 };
+            return self.clients.respond_to_readers(read, Err(error));
+        }
         let records = filled!(Records {
             offsets,
             bounds: committed_bounds(self.replica),
@@ -895,7 +902,7 @@ mod tests {
             (
                 11,
                 RecordKind::Carried,
-                Control::Carried(Carried { offsets, cycle: 1, newest, batch_bytes: 40 }),
+                Control::Carried(Carried { offsets, cycle: Default::default(), newest, batch_bytes: 40 }),
             ),
             (
                 12,

@@ -6,6 +6,7 @@
 
 use super::bounds::committed_bounds;
 use crate::mailbox::reply_to::ReplyTo;
+use crate::replica::cycle_space::CycleSpace;
 use crate::replica::ports::Clients;
 use crate::request::{Cursor, Description, ProducerSession, Reply, RequestError, Response, WriterAcquired};
 use crate::services::PendingRead;
@@ -32,7 +33,7 @@ impl RoundWaiter {
         match self {
             RoundWaiter::Read(read) => clients.respond_to_readers(read, Err(error)),
             RoundWaiter::Rejection(reply_to, _)
-            | RoundWaiter::Operation(reply_to, AwaitedReply::Description) => {
+            | RoundWaiter::Operation(reply_to, AwaitedReply::Description(_)) => {
                 clients.respond(reply_to, Err(error))
             }
             RoundWaiter::Operation(reply_to, _) => clients.respond(reply_to, Err(RequestError::Unknown)),
@@ -48,7 +49,7 @@ pub(crate) enum AwaitedReply {
     /// The session and the fencing token of the log's new writer.
     WriterAcquired(WriterAcquired),
     /// The log's bounds, settings and cursors. This request writes no entry.
-    Description,
+    Description(CycleSpace),
 }
 
 impl AwaitedReply {
@@ -63,16 +64,18 @@ impl AwaitedReply {
         match self {
             AwaitedReply::Bounds => Ok(Reply::Bounds(committed_bounds(replica))),
             AwaitedReply::WriterAcquired(acquired) => Ok(Reply::WriterAcquired(acquired)),
-            AwaitedReply::Description if state.is_deleted() => Err(RequestError::LogDeleted),
-            AwaitedReply::Description => {
+            AwaitedReply::Description(_) if state.is_deleted() => Err(RequestError::LogDeleted),
+            AwaitedReply::Description(cycle_space) => {
                 let cursors = state.cursors(now).map(|cursor| Cursor {
                     name: cursor.name,
                     offset: cursor.offset,
                     bytes: log.record_bytes_from(cursor.offset),
                     expires_in: cursor.expires.map(|at| Duration::from_millis(at.0.saturating_sub(now.0))),
                 });
-                // The producers are not sent over the network, so only a caller in this process pays for them.
-                let producers = matches!(reply_to, ReplyTo::Local(_)).then(|| log.producers(now));
+                // These parts are not sent over the network, so only a caller in this process pays for them.
+                let is_local = matches!(reply_to, ReplyTo::Local(_));
+                let compaction = if is_local { replica.compaction_state() } else { Default::default() };
+                let producers = is_local.then(|| log.producers(now));
                 let producers = producers
                     .into_iter()
                     .flatten()
@@ -87,7 +90,8 @@ impl AwaitedReply {
                     cursors: cursors.collect(),
                     time: Some(now),
                     producers: producers.collect(),
-                    carried: state.carried(),
+                    compaction,
+                    cycle_room_bytes: cycle_space.room(compaction.open_bytes),
                 })))
             }
         }

@@ -9,10 +9,11 @@ use super::outcome::WriteOutcome;
 use super::wal_writer::WalWriter;
 use crate::mailbox::inbox::RETRY_AFTER;
 use crate::replica::apply::AwaitedEntry;
+use crate::replica::cycle_space::CycleSpace;
 use crate::replica::ports::ClusterView;
 use crate::replica::read::{AwaitedReply, READS_WAITING_MAX, committed_bounds};
 use crate::request::{BusyReason, InvalidReason, Operation, RequestError, WriterAcquired};
-use crate::services::FullDiskBudget;
+use crate::services::{FullDiskBudget, Liveness};
 use tidelog_consensus::{Admitted, Effects, Proposal, Rejection, Replica};
 use tidelog_metadata::Quota;
 use tidelog_types::{
@@ -32,6 +33,7 @@ pub(crate) struct OperationHandler<'a> {
     pub(crate) wal: &'a Wal,
     pub(crate) full_disk_budget: &'a mut FullDiskBudget,
     pub(crate) cluster: ClusterView<'a>,
+    pub(crate) liveness: &'a Liveness,
     pub(crate) effects: &'a mut Effects,
     pub(crate) clock: Clock,
 }
@@ -77,7 +79,10 @@ impl OperationHandler<'_> {
             return WriteOutcome::Failed(RequestError::busy(RETRY_AFTER));
         }
         let (proposal, requested_position) = match operation {
-            Operation::Describe => return WriteOutcome::Admitted(AwaitedReply::Description),
+            Operation::Describe => {
+                let cycle_space = CycleSpace::of(self.replica, self.wal, self.cluster.catalog, self.liveness);
+                return WriteOutcome::Admitted(AwaitedReply::Description(cycle_space));
+            }
             Operation::BeginRecoveryEpoch(recovery_epoch) => {
                 return match self.replica.begin_recovery_epoch(self.clock, recovery_epoch, self.effects) {
                     Ok(()) => WriteOutcome::Admitted(AwaitedReply::Bounds),
@@ -154,9 +159,21 @@ impl OperationHandler<'_> {
             Err(Rejection::Import("an entry's payload does not match its type"))
         } else if self.writer.is_blocked() || payload.len().max(1) > self.wal.room() {
             Err(Rejection::Busy)
+        } else if self.would_fill_disks(header) {
+            tidelog_types::Branch::CycleOutOfSpace.mark();
+            Err(Rejection::Compaction("the disks have too little free space for the surviving records"))
         } else {
             self.replica.import(self.clock, &backup_meta, payload.len(), self.effects)
         }
+    }
+
+    /// Whether an entry belongs to a compaction cycle for which the disks have no more room.
+    fn would_fill_disks(&self, header: &RecordHeader) -> bool {
+        let is_checked = self.replica.is_leader() && !self.replica.log().newest_state().is_restoring();
+        header.carried().filter(|_| is_checked).is_some_and(|carried| {
+            let space = CycleSpace::of(self.replica, self.wal, self.cluster.catalog, self.liveness);
+            header.record_bytes() as u64 > space.room(self.replica.cycle_bytes(carried.cycle.number))
+        })
     }
 
     /// Checks a new session against the quota of its client.
@@ -262,6 +279,7 @@ mod tests {
             wal: &TestWal::default().wal,
             full_disk_budget: &mut FullDiskBudget::default(),
             cluster: ClusterView { tag: 0, catalog: None, granted_tokens: &Default::default() },
+            liveness: &Liveness::new(RETRY_AFTER, RETRY_AFTER, None),
             effects: &mut Effects::default(),
             clock: CLOCK,
         });

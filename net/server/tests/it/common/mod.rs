@@ -571,6 +571,7 @@ pub(crate) const READ: Request = Request::Read(Read::Records {
     from: Start::First,
     to: None,
     bytes_max: 1 << 20,
+    is_strict: false,
     consistency: ConsistencyLevel::Local,
     wait_policy: tidelog::internal::request::WaitPolicy::NONE,
 });

@@ -103,7 +103,7 @@ fn write_request_inputs(write: impl Fn(String, &[u8])) {
         ("frame/append-if", Request::append(partition, conditional, Batch::from_iter(["a", "", "b"]))),
         (
             "frame/read",
-            Request::Read(Read::Records { partition, from, to, bytes_max: 4096, consistency, wait_policy }),
+            Request::Read(Read::Records { partition, from, to, bytes_max: 4096, is_strict: false, consistency, wait_policy }),
         ),
         ("frame/trim", operate(Operation::Trim { before: position, by: fence.into() })),
         (

@@ -1008,6 +1008,15 @@ mod tests {
     }
 
     #[test]
+    fn copies_of_compaction_must_not_pile_up() {
+        let carried = |cycle| Record { bytes: 64, ..control(kind::CARRIED, &[0, 1, cycle, 0, 0, 1]) };
+        let log_start = |index, entry| control(kind::LOG_START, &[index, 0, entry, entry, 1, 64]);
+        assert_eq!(violation_of(&[carried(7), carried(8)]), Some(55));
+        assert_eq!(violation_of(&[carried(7), log_start(2, 2), carried(8), log_start(2, 4)]), Some(55));
+        assert_eq!(violation_of(&[carried(7), log_start(2, 2), carried(8), log_start(3, 4)]), None);
+    }
+
+    #[test]
     fn records_after_seal_deletion_or_fencing_are_detected() {
         assert_eq!(violation_of(&[control(kind::SEAL, &[]), data()]), Some(43));
         assert_eq!(violation_of(&[control(kind::DELETE, &[]), data()]), Some(45));

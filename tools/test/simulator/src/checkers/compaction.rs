@@ -18,6 +18,31 @@ pub(super) fn covered_offsets(entry: &CommittedEntry) -> Option<Range<u64>> {
     (entry.kind == kind::CARRIED).then(|| entry.extension[0]..entry.extension[1])
 }
 
+/// The last carried entry of a cycle that no log start has ended.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct OpenCycle {
+    /// The index of the cycle's first entry.
+    pub(super) first: u64,
+    pub(crate) number: u64,
+    /// The offset after the entry, and the offset at which the cycle will end.
+    pub(crate) covered_end: u64,
+    pub(crate) end: u64,
+    pub(crate) newest_ms: u64,
+}
+
+impl OpenCycle {
+    /// Returns the open cycle after the carried entry at `index`, which has this header extension.
+    pub(super) fn after(
+        previous: Option<OpenCycle>,
+        index: u64,
+        [_, covered_end, number, newest_ms, _, end, _]: [u64; 7],
+    ) -> OpenCycle {
+        let first =
+            previous.filter(|previous| previous.number == number).map_or(index, |previous| previous.first);
+        OpenCycle { first, number, covered_end, end, newest_ms }
+    }
+}
+
 /// The set that a log start names.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Set {

@@ -58,7 +58,6 @@ struct StoredProducer {
 #[derive(Debug)]
 struct StoredRecord {
     label: Label,
-    appended_at: u64,
     /// The offset of the next record with the same key.
     superseded_by: Option<u64>,
 }
@@ -361,7 +360,7 @@ impl Log {
             if let Some(previous) = self.newest_by_key.insert(KafkaRecord::of(label).key, offset) {
                 self.records[previous as usize].superseded_by = Some(offset);
             }
-            self.records.push(StoredRecord { label, appended_at: entry.timestamp, superseded_by: None });
+            self.records.push(StoredRecord { label, superseded_by: None });
         }
     }
 
@@ -433,10 +432,10 @@ impl Log {
         if stored.superseded_by.is_some_and(|newer| newer < self.compacted_end()) {
             return Ok(event::SUPERSEDED);
         }
-        // A tombstone survives its first cycle, and its retention begins no earlier than the end of the cycle before.
+        // A tombstone survives its first cycle, and its retention begins at the end of that cycle.
         let first_cycle = self.cycles.partition_point(|(set, _)| set.end <= offset);
-        let previous_cycle_at = first_cycle.checked_sub(1).map_or(0, |cycle| self.cycles[cycle].1);
-        let expires_at = stored.appended_at.max(previous_cycle_at) + retention_ms;
+        let expires_at =
+            self.cycles.get(first_cycle).map_or(u64::MAX, |(_, ended_at)| ended_at + retention_ms);
         let has_expired =
             self.cycles.iter().skip(first_cycle + 1).any(|(_, ended_at)| *ended_at >= expires_at);
         let record = KafkaRecord::of(stored.label);

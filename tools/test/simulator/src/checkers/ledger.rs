@@ -4,7 +4,7 @@
 //! The model is written from `docs/internals/formats/record.md` and shares no code with the product. Clients announce
 //! their trims and seals here before they send them, so that an entry which no client requested is detected.
 
-use super::compaction::Set;
+use super::compaction::{OpenCycle, Set};
 use super::content::{CommittedEntry, EntryContent};
 use super::violation::{CheckResult, ensure};
 use crate::kafka_batch::PRODUCER_IDS;
@@ -84,6 +84,8 @@ impl LedgerState {
 /// The history of one partition's state.
 #[derive(Debug, Default)]
 pub(crate) struct Ledger {
+    /// The compaction cycle that the next compactor must continue.
+    pub(crate) open_cycle: Option<OpenCycle>,
     /// Each state, with the index of the entry that led to it.
     states: Vec<(u64, LedgerState)>,
     /// The sequence number of the last committed batch of each `Writer`.
@@ -219,6 +221,7 @@ impl Ledger {
         let mut state = match entry.kind {
             kind::DATA => return self.check_data_entry(entry, &context),
             _ if self.skipped.contains(&index) => return Ok(()),
+            kind::CARRIED => return self.apply_carried(index, entry, &context),
             kind::LOG_START | kind::ACQUIRE_WRITER..=kind::CURSOR => self.latest_state().clone(),
             _ => return Ok(()),
         };
@@ -238,6 +241,9 @@ impl Ledger {
                 self.check_set(preceding, entry, &context)?;
                 self.check_log_start(partition, preceding, entry, &context)?;
                 (state.start, state.set) = (state.start.max(b), Set::of_log_start(entry.extension));
+                self.open_cycle.take_if(|open| {
+                    open.end <= state.start || state.set.is_some_and(|set| set.last >= open.first)
+                });
             }
             kind::ACQUIRE_WRITER => {
                 ensure(44, Some(d) > state.writer, || {
@@ -315,8 +321,26 @@ impl Ledger {
         Ok(())
     }
 
+    /// Checks that a cycle begins only if the previous one has ended or never can.
+    fn apply_carried(
+        &mut self,
+        index: u64,
+        entry: &EntryContent,
+        context: &dyn Fn() -> String,
+    ) -> CheckResult {
+        let cycle = OpenCycle::after(self.open_cycle, index, entry.extension);
+        let start = self.latest_state().start;
+        let previous = std::mem::replace(&mut self.open_cycle, Some(cycle).filter(|cycle| cycle.end > start));
+        let abandoned = previous.filter(|previous| {
+            previous.number != cycle.number && self.skipped.iter().all(|skipped| *skipped < previous.first)
+        });
+        ensure(55, abandoned.is_none(), || {
+            format!("{} begins a cycle instead of continuing {abandoned:?}", context())
+        })
+    }
+
     /// Checks that a log start retains a complete set for the offsets that it or an earlier entry has compacted, and
-    /// that a new set passes no cursor.
+    /// that a new set passes no cursor and releases all earlier copies.
     fn check_set(
         &self,
         preceding: &[CommittedEntry],
@@ -339,6 +363,14 @@ impl Ledger {
         let Some(new_set) = set.filter(|set| state.set.is_none_or(|old| old.last != set.last)) else {
             return Ok(());
         };
+        let cycle = preceding[new_set.last as usize - 1].extension[2];
+        let mut retained = preceding.iter().skip(index.saturating_sub(1) as usize);
+        ensure(55, retained.all(|entry| entry.kind != kind::CARRIED || entry.extension[2] == cycle), || {
+            format!(
+                "{} ends a cycle, but retains carried entries of an earlier one from {index} on",
+                context()
+            )
+        })?;
         let passed_cursor =
             state.active_cursors(entry.timestamp).find(|(_, (offset, _))| *offset < new_set.end);
         ensure(55, passed_cursor.is_none(), || {

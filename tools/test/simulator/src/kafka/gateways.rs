@@ -80,7 +80,9 @@ impl Gateways {
         let time = NodeTime { clock: cluster.backend().clock().clone(), wall_ms: Arc::default() };
         let gateway = Rc::new(Gateway::new(&config, handles.clone(), cluster, Box::new(time.clone())));
         let mut tasks = Tasks::default();
-        for background in [Gateway::run, Gateway::wake_fetches, Gateway::compact] {
+        let compact: fn(&Gateway) -> LocalBoxFuture<'_, ()> =
+            |gateway| gateway.compact(Box::new(|| Ok(Box::new(std::io::Cursor::new(Vec::new())))));
+        for background in [Gateway::run, Gateway::wake_fetches, compact] {
             let gateway = Rc::clone(&gateway);
             tasks.spawn(async move { background(&gateway).await });
         }

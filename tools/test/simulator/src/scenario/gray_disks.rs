@@ -327,6 +327,7 @@ fn parked_reads_leave_a_leader_whose_disk_hangs() {
             from: end.into(),
             to: None,
             bytes_max: 4096,
+            is_strict: false,
             consistency: ConsistencyLevel::Local,
             wait_policy: WaitPolicy { time: secs(30), until: Until::FirstRecord },
         }));

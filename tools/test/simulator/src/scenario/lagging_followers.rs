@@ -15,7 +15,15 @@ fn probe_read(
     consistency: ConsistencyLevel,
     wait_policy: WaitPolicy,
 ) -> ClientRequest {
-    let read = Read::Records { partition: P0, from, to: None, bytes_max: 1, consistency, wait_policy };
+    let read = Read::Records {
+        partition: P0,
+        from,
+        to: None,
+        bytes_max: 1,
+        is_strict: false,
+        consistency,
+        wait_policy,
+    };
     ClientRequest::new(Request::Read(read)).at(tidelog_net::reads::Target::Node(NodeId(node)))
 }
 

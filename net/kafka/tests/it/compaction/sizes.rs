@@ -1,0 +1,168 @@
+//! Tests of the disk space and the time that compaction takes.
+
+use super::*;
+use rand_xoshiro::Xoshiro256PlusPlus;
+use rand_xoshiro::rand_core::{Rng, SeedableRng};
+use tidelog::LogOptions;
+use tidelog::logs::LogChange;
+
+const MIB: u64 = 1 << 20;
+
+fn noise(bytes: usize) -> Bytes {
+    let mut noise = vec![0; bytes];
+    Xoshiro256PlusPlus::seed_from_u64(1).fill_bytes(&mut noise);
+    noise.into()
+}
+
+/// Produces a value of 64 KiB for each key.
+fn fill(harness: &mut Harness, produced: &mut Records, keys: std::ops::Range<u32>) {
+    let value = noise(64 << 10);
+    for first_key in keys.clone().step_by(16) {
+        produce_records(
+            harness,
+            produced,
+            0,
+            with_value(first_key..keys.end.min(first_key + 16), Some(&value)),
+        );
+    }
+}
+
+fn topic_bytes(harness: &mut Harness) -> u64 {
+    let log = harness.log();
+    harness.run(log.describe()).unwrap().bytes
+}
+
+/// The number of entries that the topic has ever had.
+fn entry_count(harness: &mut Harness) -> u64 {
+    let (leader, id) = (harness.leader(), harness.log().id());
+    harness.cluster.replica(NodeId(leader as u64), id).watermarks().high_water.0
+}
+
+/// Regression: gzip could not see the repetitions, so 2 MiB became 222 MiB, in spite of a quota.
+#[test]
+fn compressed_topic_does_not_grow_beyond_its_quota() {
+    let mut harness = Harness::new(1, 1, &[]);
+    harness.run(harness.net.cluster.alter_log(TOPIC, LogChange::new().quota(Some(MIB / 2)))).unwrap();
+    let mut produced = Records::new();
+    let value = noise(64 << 10);
+    for first_key in [0, 100, 150] {
+        produce_records(&mut harness, &mut produced, 4, with_value(first_key..first_key + 100, Some(&value)));
+    }
+    let bytes_before = topic_bytes(&mut harness);
+    enable_compaction(&mut harness);
+    harness.wait(14 * SECOND);
+    assert!(read(&mut harness, 1) == survivors(&produced));
+    assert!(topic_bytes(&mut harness) <= bytes_before + bytes_before / 10);
+}
+
+/// Regression: each new leader started over, and the copies of the interrupted cycles filled the disks.
+#[test]
+fn new_leaders_continue_the_cycle() {
+    let mut harness = Harness::new(1, 3, &[("test_hooks", "kafka.compaction_rate=4MiB")]);
+    let mut produced = Records::new();
+    fill(&mut harness, &mut produced, 0..16);
+    fill(&mut harness, &mut produced, 0..110);
+    harness.wait(2 * SECOND);
+    enable_compaction(&mut harness);
+    let log = harness.log();
+    let entries_before = entry_count(&mut harness);
+    for _ in 0..3 {
+        let target = entry_count(&mut harness) + 2;
+        let has_progressed = (0..600).any(|_| {
+            harness.wait(SECOND / 20);
+            entry_count(&mut harness) >= target
+        });
+        assert!(has_progressed && topic_bytes(&mut harness) > 7 * MIB, "a cycle is running");
+        harness.run(log.transfer_leadership(None)).unwrap();
+    }
+    harness.wait(20 * SECOND);
+    assert!(consume(&mut harness) == survivors(&produced));
+    // The set has eleven records in each entry. There are also three elections, and the log start.
+    assert_eq!(entry_count(&mut harness) - entries_before, 10 + 3 + 1);
+}
+
+/// Returns a single broker with a disk of 256 MiB, of which the topic's distinct keys take 112 MiB.
+fn broker_with_half_full_disk(produced: &mut Records) -> Harness {
+    let mut harness = Harness::new(1, 1, &[]);
+    harness.cluster.world().set_capacity(1, Some(256 * MIB));
+    fill(&mut harness, produced, 0..1792);
+    harness.wait(2 * SECOND);
+    harness
+}
+
+/// Regression: a single node filled its disk with the copy. And on a cluster, a cycle that would have freed everything
+/// waited for room for the records that it was about to drop.
+#[test]
+fn cycle_runs_only_if_its_survivors_fit() {
+    let mut produced = Records::new();
+    let mut harness = broker_with_half_full_disk(&mut produced);
+    let other = harness
+        .run(harness.net.cluster.create_log("other", LogOptions::until_trimmed()))
+        .unwrap()
+        .partition(0);
+    enable_compaction(&mut harness);
+    let entries_before = entry_count(&mut harness);
+    for _ in 0..15 {
+        harness.wait(SECOND);
+        harness.run(other.append("an order")).unwrap();
+    }
+    assert_eq!(entry_count(&mut harness), entries_before, "no record is copied");
+
+    produce(&mut harness, &mut produced, 0..1792, 0);
+    harness.wait(60 * SECOND);
+    assert!(topic_bytes(&mut harness) < MIB);
+}
+
+/// Other data takes the space that the cycle has counted on.
+#[test]
+fn cycle_stops_before_the_disk_is_full_and_continues_later() {
+    let mut harness = Harness::new(1, 1, &[("test_hooks", "kafka.compaction_rate=16MiB")]);
+    let mut produced = Records::new();
+    fill(&mut harness, &mut produced, 0..1024);
+    fill(&mut harness, &mut produced, 0..16);
+    harness.wait(2 * SECOND);
+    enable_compaction(&mut harness);
+    let entries_before = entry_count(&mut harness);
+    while entry_count(&mut harness) == entries_before {
+        harness.wait(SECOND / 20);
+    }
+    let space = harness.cluster.world().disk_space(1).unwrap();
+    harness.cluster.world().set_capacity(1, Some(space.total_bytes - space.free_bytes + 48 * MIB));
+    harness.wait(20 * SECOND);
+    assert!(topic_bytes(&mut harness) > 65 * MIB, "the cycle has not ended");
+    // The disk still has room for records.
+    fill(&mut harness, &mut produced, 2000..2128);
+
+    harness.cluster.world().set_capacity(1, None);
+    harness.wait(60 * SECOND);
+    assert!(consume(&mut harness) == survivors(&produced));
+}
+
+/// Regression: a node ran one cycle at a time, so a deleted value stayed readable for as long as a large cycle took.
+#[test]
+fn neither_a_large_partition_nor_a_decompression_bomb_delays_a_small_one() {
+    let bomb = keyed_batch(4, &with_value(0..8, Some(&vec![0; 1 << 20].into())));
+    let large = keyed_batch(0, &with_value(0..16, Some(&noise(64 << 10))));
+    // Each of the two takes at least 16 seconds. The bombs are small enough to begin in the small partition's lane.
+    for (batch, count, rate) in
+        [(large, 32, "kafka.compaction_rate=4MiB"), (bomb, 64, "kafka.compaction_rate=64MiB")]
+    {
+        let mut harness = Harness::new(1, 1, &[("test_hooks", rate)]);
+        harness.run(harness.net.cluster.alter_log(TOPIC, LogChange::new().partitions(2))).unwrap();
+        let mut request = produce_request(batch);
+        request.topics[0].partitions[0].index = 1;
+        harness.wait(2 * SECOND);
+        (0..count).for_each(|_| _ = produce_result(harness.call(1, &request)).unwrap());
+        harness.wait(2 * SECOND);
+        enable_compaction(&mut harness);
+        harness.wait(SECOND);
+
+        let mut produced = Records::new();
+        [10, 0].into_iter().for_each(|value_bytes| produce(&mut harness, &mut produced, 0..1, value_bytes));
+        harness.wait(8 * SECOND);
+        assert_eq!(consume(&mut harness), survivors(&produced), "{rate}");
+        let slow = harness.run(harness.net.cluster.open_log(TOPIC)).unwrap().partition(1);
+        let first_record = harness.run(slow.read(..).next()).unwrap().unwrap();
+        assert_eq!(first_record.offset, Offset(0), "the other cycle is still running");
+    }
+}
