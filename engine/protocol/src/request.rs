@@ -5,8 +5,8 @@ use bytes::Bytes;
 use core::ops::{Bound, RangeBounds};
 use core::time::Duration;
 use tidelog_types::{
-    AppendOptions, Fence, Offset, OffsetAndEpoch, PartitionId, PrincipalId, ReplicatedMs, SessionKey,
-    SessionRef, SessionTerms,
+    AppendOptions, Fence, Offset, OffsetAndEpoch, PartitionId, PrincipalId, RecordMs, ReplicatedMs,
+    SessionKey, SessionRef, SessionTerms,
 };
 
 /// The consistency level of a read, which determines how fresh its result must be.
@@ -88,6 +88,10 @@ pub enum Start {
     Time(ReplicatedMs),
     /// The end of the committed records.
     End,
+    /// The first entry at or after the offset `from` that may have a record whose Kafka timestamp is at least `min`.
+    /// Only the Kafka gateway reads like this, at its own node. The network protocol has no such read.
+    #[doc(hidden)]
+    RecordTime { from: Offset, min: RecordMs },
 }
 
 impl From<OffsetAndEpoch> for Start {

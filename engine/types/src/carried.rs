@@ -4,7 +4,7 @@
 //! these entries the log's *carried set*, which replaces all records below its end.
 
 use crate::record::Extension;
-use crate::{Index, Offset, OffsetAndEpoch, Offsets, ReplicatedMs};
+use crate::{Index, Offset, OffsetAndEpoch, Offsets, RecordMs, ReplicatedMs};
 use core::num::NonZeroU64;
 use serde::{Deserialize, Serialize};
 
@@ -20,7 +20,16 @@ pub struct Carried {
     pub newest: ReplicatedMs,
     /// The length of the Kafka batch with which the payload begins, or 0 if the payload is a single native record.
     pub batch_bytes: u32,
+    /// The highest timestamp of the entry's records. The leader sets it when it admits the entry.
+    pub record_time: RecordMs,
 }
+
+/// The number of low bits that `batch_bytes` takes in the word which it shares with `record_time`.
+const BATCH_BYTES_BITS: u32 = 22;
+/// This value of `record_time`, which lies in the year 2109, also stands for all higher ones.
+const RECORD_TIME_MAX: u64 = u64::MAX >> BATCH_BYTES_BITS;
+
+const _: () = assert!(crate::limits::PAYLOAD_BYTES_MAX < 1 << BATCH_BYTES_BITS);
 
 /// What another leader needs to know to continue a cycle. Every carried entry has it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -43,14 +52,29 @@ impl Carried {
     /// The most offsets that one entry covers. A Kafka batch has 31 bits for the distance between two offsets.
     pub const OFFSETS_MAX: u64 = 1 << 30;
 
+    /// Returns the entry with the `record_time` of its payload.
+    #[must_use]
+    pub fn with_record_time_of(self, payload: &[u8]) -> Carried {
+        let record_time = match self.batch_bytes {
+            0 => RecordMs(self.newest.0),
+            _ => RecordMs::of_kafka_batch(payload, self.newest),
+        };
+        Carried { record_time: Carried::stored_time(record_time.0), ..self }
+    }
+
+    fn stored_time(ms: u64) -> RecordMs {
+        if ms < RECORD_TIME_MAX { RecordMs(ms) } else { RecordMs::UNKNOWN }
+    }
+
     pub(crate) fn extension(self) -> Extension {
-        let Carried { offsets, cycle: Cycle { number, end, oldest_tombstone }, newest, batch_bytes } = self;
+        let Carried { offsets, cycle, newest, batch_bytes, record_time } = self;
+        let Cycle { number, end, oldest_tombstone } = cycle;
         Extension([
             offsets.start.0,
             offsets.end.0,
             number,
             newest.0,
-            batch_bytes.into(),
+            record_time.0.min(RECORD_TIME_MAX) << BATCH_BYTES_BITS | u64::from(batch_bytes),
             end.0,
             oldest_tombstone.0,
         ])
@@ -58,13 +82,14 @@ impl Carried {
 
     /// The inverse of `extension`. Returns `None` if the words are invalid.
     pub(crate) fn decode(extension: &Extension) -> Option<Carried> {
-        let [start, end, number, newest, batch_bytes, cycle_end, oldest_tombstone] = extension.0;
+        let [start, end, number, newest, time_and_length, cycle_end, oldest_tombstone] = extension.0;
         let cycle =
             Cycle { number, end: Offset(cycle_end), oldest_tombstone: ReplicatedMs(oldest_tombstone) };
         let offsets = Offsets { start: Offset(start), end: Offset(end) };
-        let batch_bytes = batch_bytes.try_into().ok()?;
+        let batch_bytes = (time_and_length % (1 << BATCH_BYTES_BITS)) as u32;
+        let record_time = Carried::stored_time(time_and_length >> BATCH_BYTES_BITS);
         let offsets_max = if batch_bytes == 0 { 1 } else { Carried::OFFSETS_MAX };
-        let carried = Carried { offsets, cycle, newest: ReplicatedMs(newest), batch_bytes };
+        let carried = Carried { offsets, cycle, newest: ReplicatedMs(newest), batch_bytes, record_time };
         (1..=offsets_max).contains(&offsets.len()).then_some(carried)
     }
 }

@@ -14,7 +14,7 @@ use crate::checksum::CHECKSUM_NEUTRAL;
 use crate::limits::{PAYLOAD_BYTES_MAX, RECORD_ALIGN};
 use crate::{
     BatchHead, Carried, CarriedSet, Fence, Generation, Import, Index, LogSettings, NodeId, Offset, Offsets,
-    PackedName, PartitionId, Position, ReplicatedMs, ResourceId, Sequence, SessionId, SessionKey,
+    PackedName, PartitionId, Position, RecordMs, ReplicatedMs, ResourceId, Sequence, SessionId, SessionKey,
     SessionTerms,
 };
 
@@ -30,6 +30,8 @@ const FLAG_PREV_GENERATION: u8 = 2;
 const NO_OFFSET: u64 = u64::MAX;
 /// The word of a data entry's extension that holds a Kafka producer's sequence number.
 const PRODUCER_SEQUENCE_WORD: usize = 5;
+/// The word of a data entry's extension that holds the highest timestamp in a Kafka batch.
+const RECORD_TIME_WORD: usize = 6;
 
 /// The byte offsets of the fields in an encoded header.
 mod field_offset {
@@ -258,8 +260,8 @@ pub struct RecordHeader {
 }
 
 /// The seven words that follow the header of an extended record. For a data entry they are the session id, the sequence
-/// number, the low and high half of the fence's resource, the fencing token, and [`EntryMeta::producer_sequence`]. For
-/// other entries they encode the [`Control`].
+/// number, the low and high half of the fence's resource, the fencing token, [`EntryMeta::producer_sequence`] and
+/// [`RecordHeader::record_time`]. For other entries they encode the [`Control`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Extension(pub [u64; 7]);
 
@@ -601,6 +603,23 @@ fn header_checksum<const N: usize>(header: &[u8; N], payload_crc: u32) -> u32 {
     crate::checksum(&copy.0)
 }
 
+/// Implements [`RecordHeader::record_time`]. `stored_ms` reads the value from the extension.
+#[inline]
+fn record_time(
+    kind: RecordKind,
+    batch: BatchHead,
+    timestamp: ReplicatedMs,
+    stored_ms: impl FnOnce() -> Option<u64>,
+) -> RecordMs {
+    match kind {
+        RecordKind::Data if batch.format == BatchHead::KAFKA => {
+            stored_ms().map_or(RecordMs::UNKNOWN, RecordMs)
+        }
+        RecordKind::Data => RecordMs(timestamp.0),
+        _ => RecordMs(0),
+    }
+}
+
 /// A view of the encoded header of a record that this process has already encoded or verified. Its fields are read
 /// without validation.
 #[derive(Clone, Copy, Debug)]
@@ -630,6 +649,16 @@ impl<'a> TrustedHeader<'a> {
     #[inline]
     pub fn is_carried(self) -> bool {
         self.header[field_offset::KIND] == RecordKind::Carried.code()
+    }
+
+    /// Returns [`RecordHeader::record_time`] of the entry that has this header and this metadata.
+    #[inline]
+    pub fn record_time(self, meta: &EntryMeta) -> RecordMs {
+        record_time(meta.kind, meta.batch, meta.timestamp, || {
+            let extension =
+                self.rest.first_chunk().filter(|_| self.header[field_offset::FLAGS] & FLAG_EXTENDED != 0)?;
+            Some(u64_at(extension, 8 * RECORD_TIME_WORD))
+        })
     }
 
     /// The range of the payload within the record.
@@ -884,6 +913,24 @@ impl RecordHeader {
         Offsets::new(self.offset, self.batch.count)
     }
 
+    /// The highest timestamp of a data entry's records, or 0 for any other entry.
+    #[inline]
+    pub fn record_time(&self) -> RecordMs {
+        record_time(self.kind, self.batch, self.timestamp, || {
+            Some(self.extension.as_ref()?.0[RECORD_TIME_WORD])
+        })
+    }
+
+    /// Stores the highest timestamp of `payload` in the header, if it is that of a Kafka batch. Such a header always has
+    /// an extension.
+    #[inline]
+    pub fn set_record_time(&mut self, payload: &[u8]) {
+        if self.batch.format == BatchHead::KAFKA {
+            let record_time = RecordMs::of_kafka_batch(payload, self.timestamp);
+            self.extension.get_or_insert_default().0[RECORD_TIME_WORD] = record_time.0;
+        }
+    }
+
     /// The content of a carried entry, or `None` for any other record.
     #[inline]
     pub fn carried(&self) -> Option<Carried> {
@@ -954,7 +1001,8 @@ impl RecordHeader {
         }
     }
 
-    /// Returns the header of the entry that `meta` describes. The caller must still set `payload_len`.
+    /// Returns the header of the entry that `meta` describes. The caller must still set `payload_len`, and call
+    /// [`Self::set_record_time`].
     #[inline]
     pub fn of_meta(meta: &EntryMeta, partition: PartitionId, cluster: u32) -> RecordHeader {
         let extension = match &meta.control {

@@ -9,7 +9,7 @@ use bytes::{Buf, BufMut, Bytes};
 use tidelog_node::Batch;
 use tidelog_protocol::kafka::{KafkaBatch, KafkaBatchError};
 use tidelog_protocol::{Records, carried};
-use tidelog_types::record::{record_bytes, records_in_buffers};
+use tidelog_types::record::records_in_buffers;
 use tidelog_types::{BatchHead, RecordHeader, RecordKind, checksum};
 
 /// The size of the batch fields before the payload: base offset, length, partition leader epoch, magic and CRC.
@@ -24,23 +24,6 @@ const ZSTD: u8 = 4;
 const LOG_OVERHEAD_BYTES: usize = 12;
 /// The only supported version of the record batch format.
 const MAGIC: u8 = 2;
-
-/// A summary of one or more batches for the time index.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Summary {
-    /// No record has a higher timestamp.
-    pub(crate) max_ms: i64,
-    /// The cost of searching the batches: for each, its stored or its decompressed size, whichever is larger.
-    pub(crate) bytes: u64,
-}
-
-impl Summary {
-    pub(crate) const EMPTY: Summary = Summary { max_ms: i64::MIN, bytes: 0 };
-
-    pub(crate) fn merge(self, other: Summary) -> Summary {
-        Summary { max_ms: self.max_ms.max(other.max_ms), bytes: self.bytes + other.bytes }
-    }
-}
 
 pub(crate) fn is_zstd(payload: &[u8]) -> bool {
     payload.get(1).is_some_and(|attributes| attributes & 7 == ZSTD)
@@ -57,7 +40,7 @@ pub(crate) fn validate(
     bytes_max: usize,
     mut keyless_records: Option<&mut Vec<RecordError>>,
     append_ms: Option<i64>,
-) -> Result<(Batch, Summary), Rejection> {
+) -> Result<Batch, Rejection> {
     let total_bytes = bytes.len();
     let invalid = |reason: &str| Code::INVALID_RECORD.with_message(reason);
     let too_large = || {
@@ -97,7 +80,7 @@ pub(crate) fn validate(
     let mut largest_value_bytes = 0;
     let mut largest_record_bytes = 0;
     let mut max_ms = i64::MIN;
-    let decoded_bytes = batch
+    batch
         .visit(|index, record| {
             max_ms = max_ms.max(record.timestamp_ms);
             largest_value_bytes = largest_value_bytes.max(record.value.map_or(0, <[u8]>::len));
@@ -120,9 +103,13 @@ pub(crate) fn validate(
     }
     if let Some(append_time_ms) = append_ms {
         bytes = with_append_time(&bytes, append_time_ms).into();
+    } else if bytes[MAX_TIMESTAMP_RANGE] != max_ms.to_be_bytes() {
+        // Lookups by time rely on this field, which some producers leave unset. Kafka corrects it too.
+        let mut corrected = bytes.to_vec();
+        corrected[MAX_TIMESTAMP_RANGE].copy_from_slice(&max_ms.to_be_bytes());
+        bytes = corrected.into();
     }
-    let summary = Summary { max_ms, bytes: decoded_bytes.max(record_bytes(bytes.len(), true)) as u64 };
-    Ok((Batch::from_parts(BatchHead { format: BatchHead::KAFKA, count: batch.count }, bytes), summary))
+    Ok(Batch::from_parts(BatchHead { format: BatchHead::KAFKA, count: batch.count }, bytes))
 }
 
 /// Returns a copy of a valid payload, in which all records have the log append time `append_ms`.

@@ -11,8 +11,7 @@ use crate::memory::Ledger;
 use crate::node::{LocalNode, Time};
 use crate::signal::Signal;
 use crate::subscriptions::Subscriptions;
-use crate::time_index::TimeIndexes;
-use futures_util::future::{LocalBoxFuture, join4};
+use futures_util::future::{LocalBoxFuture, join3};
 use std::sync::atomic::AtomicUsize;
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
@@ -42,7 +41,6 @@ pub struct Gateway {
     pub(crate) failed_batches: Mutex<FailedBatches>,
     pub(crate) coordinators: Coordinators,
     pub(crate) subscriptions: Subscriptions,
-    pub(crate) time_indexes: TimeIndexes,
     /// The memory that one request may need. It must fit beside a full pool of partly received requests.
     pub(crate) request_bytes_max: usize,
     gate: Mutex<PortGate>,
@@ -64,21 +62,19 @@ impl Gateway {
             failed_batches: Mutex::default(),
             coordinators: Coordinators::default(),
             subscriptions: Subscriptions::new(subscription_bytes),
-            time_indexes: TimeIndexes::default(),
             request_bytes_max: pooled_bytes / 2,
             gate: Mutex::new(PortGate::new(config.security.admins.clone(), pooled_bytes)),
             ledger: Mutex::new(Ledger::new(pooled_bytes)),
         }
     }
 
-    /// Tracks the other brokers and the permissions, runs this node's group coordinators, and maintains its time
-    /// indexes. The future never completes.
+    /// Tracks the other brokers and the permissions, and runs this node's group coordinators. The future never
+    /// completes.
     pub fn run(&self) -> LocalBoxFuture<'_, ()> {
         Box::pin(async {
             let node = &self.node;
             let brokers = self.brokers.run(&self.node, &self.connections);
-            _ = join4(brokers, self.coordinators.run(node), self.time_indexes.run(node), self.watch_access())
-                .await
+            _ = join3(brokers, self.coordinators.run(node), self.watch_access()).await
         })
     }
 

@@ -11,9 +11,9 @@
 //! | Layer | Modules |
 //! |---|---|
 //! | Connections | `port`, `connection`, `authentication`, `channel` |
-//! | Request handlers | `produce`, `fetch`, `offsets`, `metadata`, `topics`, `configs`, `groups`, `admin`, `users` |
+//! | Request handlers | `produce`, `fetch`, `offsets`, `time_lookup`, `metadata`, `topics`, `configs`, `groups`, `admin`, `users` |
 //! | Authorization and accounting for one connection | `client` |
-//! | The state that all connections share | `gateway`, which owns `auto_creation`, `brokers`, `compaction`, `coordinator`, `failed_batches`, `handshakes`, `memory`, `subscriptions` and `time_index` |
+//! | The state that all connections share | `gateway`, which owns `auto_creation`, `brokers`, `compaction`, `coordinator`, `failed_batches`, `handshakes`, `memory` and `subscriptions` |
 //! | The settings of a port, and the exchange of a login | `listener`, [`sasl`] |
 //! | Access to the engine | `node`, `catalog`, `reads`, `shard_set` |
 //! | Formats and helpers | [`wire`], `batches`, `topic_config`, `signal` |
@@ -50,7 +50,7 @@ pub mod sasl;
 mod shard_set;
 mod signal;
 mod subscriptions;
-mod time_index;
+mod time_lookup;
 mod topic_config;
 mod topics;
 mod users;

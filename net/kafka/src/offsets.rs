@@ -2,10 +2,8 @@
 
 use crate::catalog::Catalog;
 use crate::client::{Client, DESCRIBE_TOPIC};
-use crate::lock;
-use crate::memory::Purpose;
 use crate::reads::{read, read_error_code};
-use crate::time_index::{Match, Target, scan_page};
+use crate::time_lookup::{Match, Target, TimeLookup};
 use crate::wire::messages::{delete_records, list_offsets};
 use crate::wire::{Code, flatten, regroup};
 use futures_util::{StreamExt, stream};
@@ -14,7 +12,6 @@ use std::time::Duration;
 use tidelog_metadata::PermissionKind;
 use tidelog_node::{ConsistencyLevel, LocalReplica, Offset};
 use tidelog_protocol::{Bounds, Operation, Request, Start};
-use tidelog_types::limits::APPEND_BYTES_MAX;
 use tidelog_types::{Authority, Monotonic};
 
 /// Kafka's special timestamps. DeleteRecords also uses `LATEST` as an offset.
@@ -25,15 +22,10 @@ const EARLIEST_LOCAL: i64 = -4;
 const LATEST_TIERED: i64 = -5;
 const EARLIEST_PENDING_UPLOAD: i64 = -6;
 const CONCURRENT_PARTITIONS_MAX: usize = 64;
-/// The number of pages that a lookup by time reads in the gaps of the index, before it leaves them to a rebuild.
-const GAP_PAGES_MAX: usize = 4;
-/// The time for which a request waits for rebuilds, and the interval at which it checks them.
-const REBUILD_WAIT: Duration = Duration::from_secs(3);
-const REBUILD_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 /// The time after which a request gives up its remaining lookups by time. A client that timed out instead would repeat
 /// the finished ones too.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
-/// The error for a lookup by time that has no answer yet. `OFFSET_NOT_AVAILABLE` would be more precise, but it is
+/// The error for a lookup by time that has timed out. `OFFSET_NOT_AVAILABLE` would be more precise, but it is
 /// missing from older versions, and librdkafka does not retry it.
 const NOT_READY: Code = Code::LEADER_NOT_AVAILABLE;
 
@@ -80,7 +72,6 @@ pub(crate) async fn list(
     version: i16,
 ) -> list_offsets::Response {
     let node = &client.gateway.node;
-    let time_indexes = &client.gateway.time_indexes;
     let names = || flatten(&request.topics).map(|(name, partition)| (name, partition.index));
     let catalog = node.catalog_with(names()).await;
     let mut counts = BTreeMap::<_, usize>::new();
@@ -92,33 +83,9 @@ pub(crate) async fn list(
         let replica = leader_replica(client, &catalog, DESCRIBE_TOPIC, name, partition.index)?;
         Ok((replica, Query::parse(partition.timestamp, version)?))
     }));
-    let wait_until = node.now().after(REBUILD_WAIT);
     let deadline = node.now().after(LOOKUP_TIMEOUT);
     let mut answers = vec![Err(NOT_READY); lookups.len()];
-    answer_pending(client, &lookups, &mut answers, deadline).await;
-    // Many applications give up after a few errors, so a short rebuild should cause none.
-    let rebuilds = lookups.iter().zip(&answers).filter(|(_, answer)| **answer == Err(NOT_READY));
-    for (replica, _) in rebuilds.flat_map(|(lookup, _)| lookup) {
-        while time_indexes.is_rebuilding(replica.id()) && node.now() < wait_until {
-            node.time.sleep(REBUILD_CHECK_INTERVAL).await;
-        }
-    }
-    answer_pending(client, &lookups, &mut answers, deadline).await;
-    let responses = flatten(&request.topics)
-        .zip(answers)
-        .map(|((_, partition), answer)| respond(partition, answer, version));
-    list_offsets::Response { topics: regroup(&request.topics, responses), throttle_ms: 0 }
-}
-
-/// Runs the lookups that have no answer yet.
-async fn answer_pending(
-    client: &Client<'_>,
-    lookups: &[Result<(LocalReplica, Query), Code>],
-    answers: &mut [Answer],
-    deadline: Monotonic,
-) {
-    let pending = lookups.iter().zip(answers).filter(|(_, answer)| **answer == Err(NOT_READY));
-    stream::iter(pending)
+    stream::iter(lookups.iter().zip(&mut answers))
         .for_each_concurrent(CONCURRENT_PARTITIONS_MAX, |(lookup, answer)| async move {
             *answer = match lookup {
                 Ok((replica, query)) => find(client, replica, *query, deadline).await,
@@ -126,6 +93,10 @@ async fn answer_pending(
             };
         })
         .await;
+    let responses = flatten(&request.topics)
+        .zip(answers)
+        .map(|((_, partition), answer)| respond(partition, answer, version));
+    list_offsets::Response { topics: regroup(&request.topics, responses), throttle_ms: 0 }
 }
 
 fn respond(
@@ -162,44 +133,11 @@ async fn find(client: &Client<'_>, replica: &LocalReplica, query: Query, deadlin
         Query::Tiered => None,
         Query::Time(_) if node.now() >= deadline => return Err(NOT_READY),
         Query::Time(target) => {
-            let search = Box::pin(search(client, replica, target, bounds));
+            let search = Box::pin(TimeLookup::run(client, replica, target, bounds.end));
             node.while_leader(replica, deadline.since(node.now()), search).await.ok_or(NOT_READY)??
         }
     };
     Ok((bounds, found))
-}
-
-/// Looks up a record by its timestamp. The answer reflects at least the records within `bounds`.
-async fn search(
-    client: &Client<'_>,
-    replica: &LocalReplica,
-    target: Target,
-    bounds: Bounds,
-) -> Result<Option<Match>, Code> {
-    let node = &client.gateway.node;
-    let time_indexes = &client.gateway.time_indexes;
-    let index = time_indexes.of(replica.id());
-    let mut memory = client.reservation_for(Purpose::Response);
-    let mut gap_pages_left = if time_indexes.is_rebuilding(replica.id()) { 0 } else { GAP_PAGES_MAX };
-    lock(&index).observe(bounds);
-    loop {
-        let started_at = node.now();
-        let step = lock(&index).next_step(target, bounds.end);
-        client.charge_and_yield(started_at).await;
-        let Some(step) = step else { return Ok(None) };
-        if step.is_gap && gap_pages_left == 0 {
-            time_indexes.request_rebuild(replica.id(), target);
-            return Err(NOT_READY);
-        }
-        gap_pages_left -= usize::from(step.is_gap);
-        if memory.bytes() == 0 {
-            memory.grow(APPEND_BYTES_MAX).await;
-        }
-        let pause = async |started_at: Monotonic| client.charge_and_yield(started_at).await;
-        if let Some(found) = scan_page(node, replica, &index, (step.from, step.min_ms), pause).await? {
-            return Ok(Some(found));
-        }
-    }
 }
 
 /// Handles DeleteRecords, which trims each partition before an offset.

@@ -5,14 +5,12 @@
 //! the previous batch on its connection and partition. Only a batch with a session is also attempted immediately,
 //! because the session rejects a batch that is out of order.
 
-use crate::batches::Summary;
 use crate::catalog::Catalog;
 use crate::client::Client;
 use crate::failed_batches::hash_partition;
 use crate::gateway::Gateway;
 use crate::memory::Purpose;
 use crate::reads::read;
-use crate::time_index::{SharedIndex, Span};
 use crate::topic_config::{has_append_time, needs_keys};
 use crate::wire::messages::{init_producer_id, produce};
 use crate::wire::{Code, Rejection, flatten, regroup};
@@ -53,7 +51,6 @@ fn producer_sequence_of(client: &Client<'_>, partition: &produce::Partition) -> 
 /// Orders the batches of one connection for one partition.
 struct PartitionQueue {
     replica: LocalReplica,
-    time_index: SharedIndex,
     /// The session of the producer that used this queue last.
     session: Cell<Option<(SessionKey, SessionId)>>,
     /// Completes when the most recently queued batch has its outcome.
@@ -152,7 +149,7 @@ impl Producer {
         let append_ms = has_append_time(log).then(|| gateway.node.time.wall_ms().cast_signed());
         let records = partition.records.clone().unwrap_or_default();
         let bytes_max = log.settings.record_bytes_max as usize;
-        let (batch, summary) =
+        let batch =
             batches::validate(records, bytes_max, needs_keys(log).then_some(record_errors), append_ms)?;
         // Kafka allows zstd from version 7 of Produce.
         if version < 7 && batches::is_zstd(batch.payload()) {
@@ -163,7 +160,6 @@ impl Producer {
         let new_queue = || {
             Rc::new(PartitionQueue {
                 replica: gateway.node.handles.replica(id),
-                time_index: gateway.time_indexes.of(id),
                 session: Cell::default(),
                 last_batch_done: Cell::default(),
             })
@@ -175,7 +171,6 @@ impl Producer {
             previous_done: queue.last_batch_done.replace(Some(done_receiver)),
             queue,
             batch,
-            summary,
             partition_hash,
             producer_sequence,
             early_attempt: None,
@@ -192,7 +187,6 @@ impl Producer {
 struct QueuedBatch {
     queue: Rc<PartitionQueue>,
     batch: Batch,
-    summary: Summary,
     partition_hash: u64,
     producer_sequence: Option<(SessionKey, u32)>,
     /// If the response reports the log append time, the high-water mark from before the batch was submitted.
@@ -230,7 +224,6 @@ impl QueuedBatch {
         }
         let appended = append_result?;
         let append_time_after = self.append_time_after;
-        let summary = self.summary;
         // The next batch need not wait for the read.
         drop(self);
         let mut append_ms = None;
@@ -238,11 +231,6 @@ impl QueuedBatch {
             let read = Box::pin(read_append_time(client, &queue.replica, &appended, high_water));
             let timeout = deadline.since(gateway.node.now());
             append_ms = gateway.node.while_leader(&queue.replica, timeout, read).await.flatten();
-        }
-        // If the log append time could not be read, the batch remains a gap in the index.
-        if let Some(max_ms) = append_time_after.map_or(Some(summary.max_ms), |_| append_ms) {
-            let span = Span { offsets: appended.offsets, summary: Summary { max_ms, ..summary } };
-            lock(&queue.time_index).add_appended(appended.position.generation.recovery_epoch(), span);
         }
         Ok((appended.offsets.start, append_ms.unwrap_or(-1)))
     }

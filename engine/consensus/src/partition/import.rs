@@ -22,8 +22,8 @@ use crate::raft::DerivedState;
 use crate::raft::effects::{Effects, LogOpKind};
 use crate::raft::log::derived::blank_entry;
 use tidelog_types::{
-    Authority, Clock, Control, EntryMeta, Fence, Generation, Import, Index, Offset, PartitionId, RecordKind,
-    RecoveryEpoch, ReplicatedMs, ResourceId,
+    Authority, BatchHead, Clock, Control, EntryMeta, Fence, Generation, Import, Index, Offset, PartitionId,
+    RecordKind, RecoveryEpoch, ReplicatedMs, ResourceId,
 };
 
 /// The maximum number of recovery epochs to skip in one step. Peers adopt a jump of this size immediately.
@@ -53,7 +53,7 @@ impl Replica {
             batch,
             control,
             payload_crc,
-            ..blank_entry(kind, payload_len, control != Control::None)
+            ..blank_entry(kind, payload_len, control != Control::None || batch.format == BatchHead::KAFKA)
         };
         self.as_leader().check_capacity(entry.record_bytes)?;
         let entry = self.raft.append_entry(clock, entry, (kind == RecordKind::Data).then_some(timestamp));

@@ -219,7 +219,8 @@ fn imported_entry(content: &str, options: Options, time: ReplicatedMs) -> Result
             let offsets = Offsets { start: offset, end };
             let cycle_end = options.get("until")?.map_or(end, Offset);
             let cycle = Cycle { number: options.require("cycle")?, end: cycle_end, ..Cycle::default() };
-            let carried = Carried { offsets, cycle, newest: time, batch_bytes: 40 };
+            let carried =
+                Carried { offsets, cycle, newest: time, batch_bytes: 40, record_time: Default::default() };
             (Control::Carried(carried), BatchHead::NONE)
         }
         _ => return Err(format!("{content:?} cannot be imported")),

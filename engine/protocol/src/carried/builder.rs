@@ -13,7 +13,7 @@ use bytes::{BufMut, Bytes};
 use std::ops::Range;
 use tidelog_types::limits::{PAYLOAD_BYTES_MAX, RECORDS_MAX};
 use tidelog_types::{
-    Carried, Control, Cycle, Generation, Offset, Offsets, RecordHeader, RecoveryEpoch, ReplicatedMs,
+    Carried, Control, Cycle, Generation, Offset, Offsets, RecordHeader, RecordMs, RecoveryEpoch, ReplicatedMs,
 };
 
 /// Compresses the records of a batch with the codec that has this code in Kafka. With `None`, they stay uncompressed.
@@ -162,7 +162,7 @@ impl SetBuilder {
         let cycle = Cycle { number, end: offsets.end, oldest_tombstone: ReplicatedMs(0) };
         let offsets = Offsets::new(offsets.start, 0);
         SetBuilder::after(
-            Carried { offsets, cycle, newest: ReplicatedMs(0), batch_bytes: 0 },
+            Carried { offsets, cycle, newest: ReplicatedMs(0), batch_bytes: 0, record_time: RecordMs(0) },
             recovery_epoch,
             compress,
         )
@@ -277,8 +277,13 @@ impl SetBuilder {
 
     fn add_entry(&mut self, end: Offset, payload: &[u8], batch_bytes: usize) {
         let offsets = Offsets { start: self.open_offsets.start, end };
-        let carried =
-            Carried { offsets, cycle: self.cycle, newest: self.newest, batch_bytes: batch_bytes as u32 };
+        let carried = Carried {
+            offsets,
+            cycle: self.cycle,
+            newest: self.newest,
+            batch_bytes: batch_bytes as u32,
+            record_time: RecordMs::UNKNOWN,
+        };
         let generation = Generation::ZERO.plus_recovery_epochs(self.recovery_epoch.0);
         let header =
             RecordHeader { generation, ..RecordHeader::of_control(Control::Carried(carried), Offset::ZERO) };

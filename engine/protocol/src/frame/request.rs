@@ -75,6 +75,8 @@ pub fn request_head(request_id: u64, request: &Request) -> (FrameKind, [u64; 5])
                 Start::First => (2, 0),
                 Start::Time(time) => (3, time.0),
                 Start::End => (4, 0),
+                // The receiver rejects this code.
+                Start::RecordTime { .. } => (5, 0),
             };
             let codes =
                 consistency_code(*consistency) | until_code(wait_policy.until) << 8 | start_code << 16;

@@ -2,7 +2,7 @@
 //! and checkpoints.
 
 use super::{FieldReader, FormatError, varint};
-use tidelog_types::{Offset, RecordHeader, ReplicatedMs};
+use tidelog_types::{Offset, RecordHeader, RecordMs, ReplicatedMs};
 
 /// An upper bound on the entries of a partition before some index: their records are below `offset`, and their
 /// timestamps are at most `time`. A search may skip these entries if its target is past the bound.
@@ -40,6 +40,11 @@ impl Boundary {
         varint::put_delta(out, self.time.0, previous.time.0);
         *previous = self;
     }
+
+    /// Appends the record time of the entries that begin at this boundary, as a delta from the boundary's time.
+    pub(crate) fn put_record_time(self, out: &mut Vec<u8>, record_time: RecordMs) {
+        varint::put_delta(out, record_time.0, self.time.0);
+    }
 }
 
 impl FieldReader<'_> {
@@ -48,5 +53,10 @@ impl FieldReader<'_> {
         previous.offset.0 = previous.offset.0.wrapping_add_signed(self.signed()?);
         previous.time.0 = previous.time.0.wrapping_add_signed(self.signed()?);
         Ok(*previous)
+    }
+
+    /// Decodes the record time of the entries that begin at `boundary`.
+    pub(crate) fn record_time(&mut self, boundary: Boundary) -> Result<RecordMs, FormatError> {
+        Ok(RecordMs(boundary.time.0.wrapping_add_signed(self.signed()?)))
     }
 }

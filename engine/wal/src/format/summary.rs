@@ -4,14 +4,14 @@
 
 use super::{Boundary, FieldReader, FormatError, varint};
 use tidelog_types::limits::RECORD_ALIGN;
-use tidelog_types::{Generation, Incarnation, Index, Lsn, PartitionId};
+use tidelog_types::{Generation, Incarnation, Index, Lsn, PartitionId, RecordMs};
 
 /// The version of the summary format that is currently written.
-pub const SUMMARY_VERSION: u32 = 2;
+pub const SUMMARY_VERSION: u32 = 3;
 /// The length of a chunk's header, which precedes its groups.
 pub const SUMMARY_HEADER_BYTES: usize = 40;
-/// Maximum encoded bytes of a span: eight varints of up to ten bytes each.
-const SPAN_BYTES_MAX: usize = 8 * 10;
+/// Maximum encoded bytes of a span: nine varints of up to ten bytes each.
+const SPAN_BYTES_MAX: usize = 9 * 10;
 /// Offsets and lengths are encoded in multiples of this many bytes.
 const UNIT: u64 = RECORD_ALIGN as u64;
 
@@ -34,6 +34,8 @@ pub struct SummarySpan {
     pub is_contiguous: bool,
     /// The boundary before the first entry.
     pub before: Boundary,
+    /// No entry has a higher [record time](tidelog_types::RecordHeader::record_time).
+    pub record_time: RecordMs,
 }
 
 /// The first span of a chunk, which lets a reader choose among the chunks without reading them.
@@ -148,6 +150,7 @@ pub fn encode_summary<'a>(
                     varint::put(&mut group, u64::from(span.record_bytes) / UNIT);
                 }
                 span.before.put(&mut group, &mut boundary);
+                span.before.put_record_time(&mut group, span.record_time);
                 chunk_start.get_or_insert(ChunkStart::of(partition, span));
                 index = span.first.0 + u64::from(span.count);
                 (generation, offset) = (span.generation.0, span.offset / UNIT);
@@ -259,6 +262,7 @@ fn decode_group(fields: &mut FieldReader<'_>, mut visit: impl FnMut(SummarySpan)
             record_bytes,
             is_contiguous,
             before: fields.boundary(&mut boundary)?,
+            record_time: fields.record_time(boundary)?,
         };
         visit(span);
     }
@@ -306,6 +310,7 @@ mod tests {
                             0 => Boundary::UNKNOWN,
                             _ => Boundary { offset: Offset(first * 3), time: ReplicatedMs(offset) },
                         },
+                        record_time: if gap % 5 == 0 { RecordMs::UNKNOWN } else { RecordMs(gap << 12) },
                     }
                 })
                 .collect()

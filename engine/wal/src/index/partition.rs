@@ -16,11 +16,14 @@
 use crate::format::Boundary;
 use crate::index::refs::Refs;
 use crate::index::seek::Seek;
-use crate::index::span::{CopiedRange, EntryLocation, GenerationStart, LookupSpan, SegmentRef, prorate};
+use crate::index::span::{
+    CopiedRange, EntryLocation, GenerationStart, LookupSpan, SearchKeys, SegmentRef, prorate,
+    skip_older_spans,
+};
 use smallvec::SmallVec;
 use std::collections::VecDeque;
 use tidelog_types::limits::PAGE_BYTES;
-use tidelog_types::{Generation, Index, Lsn, NodeId, Position, RecordHeader, ReplicatedMs, Ticket};
+use tidelog_types::{Generation, Index, Lsn, NodeId, Position, RecordHeader, RecordMs, ReplicatedMs, Ticket};
 
 /// The maximum size in bytes to which a span may grow when a record is added.
 pub(crate) const SPAN_RANGE_MAX: u64 = 64 << 10;
@@ -90,12 +93,11 @@ impl PartitionLog {
     }
 
     /// Adds an entry of `bytes` bytes at `lsn`, in the batch that starts at `batch_lsn`. Indexes must arrive in order.
-    /// `before` holds the entry's own offset and timestamp.
     #[inline]
     pub(crate) fn append(
         &mut self,
         position: Position,
-        before: Boundary,
+        SearchKeys { before, record_time }: SearchKeys,
         lsn: Lsn,
         bytes: u32,
         batch_lsn: Lsn,
@@ -111,7 +113,9 @@ impl PartitionLog {
         }
         self.last = position;
         let last_time = self.last_time.replace(before.time);
-        if !self.is_span_closed && self.try_extend_span(self.spans.len(), position, lsn, bytes, batch_lsn) {
+        if !self.is_span_closed
+            && self.try_extend_span(self.spans.len(), position, record_time, lsn, bytes, batch_lsn)
+        {
             return;
         }
         self.is_span_closed = false;
@@ -129,6 +133,7 @@ impl PartitionLog {
             record_bytes: bytes,
             is_contiguous: true,
             before,
+            record_time,
         };
         self.spans.push_back(span);
         ref_counts.acquire(lsn);
@@ -147,7 +152,7 @@ impl PartitionLog {
         }
         let count = u32::try_from(last.index.0.saturating_sub(first.0) + 1).unwrap_or(u32::MAX);
         let generation = last.generation;
-        let before = Boundary::UNKNOWN;
+        let SearchKeys { before, record_time } = SearchKeys::UNKNOWN;
         self.spans.push_back(LookupSpan {
             first,
             generation,
@@ -157,6 +162,7 @@ impl PartitionLog {
             record_bytes: 0,
             is_contiguous: false,
             before,
+            record_time,
         });
         ref_counts.acquire(lsn);
         self.is_span_closed = true;
@@ -176,7 +182,7 @@ impl PartitionLog {
         ref_counts: &mut impl SegmentRefCounts,
     ) {
         // A size of 0 marks a span as corrupt. No span lies after the maximal batch LSN, so none is extended.
-        self.repoint(position, [Boundary::UNKNOWN; 2], lsn, 0, Lsn(u64::MAX), ref_counts);
+        self.repoint(position, (SearchKeys::UNKNOWN, Boundary::UNKNOWN), lsn, 0, Lsn(u64::MAX), ref_counts);
     }
 
     /// Stops the last span from growing, because the bytes after it cannot be scanned record by record.
@@ -190,6 +196,7 @@ impl PartitionLog {
         &mut self,
         slot: usize,
         position: Position,
+        record_time: RecordMs,
         lsn: Lsn,
         bytes: u32,
         batch_lsn: Lsn,
@@ -206,6 +213,7 @@ impl PartitionLog {
                 span.bytes = extended_bytes as u32; // at most SPAN_RANGE_MAX
                 span.record_bytes += bytes;
                 span.count += 1;
+                span.record_time = span.record_time.max(record_time);
                 return true;
             }
         }
@@ -220,16 +228,16 @@ impl PartitionLog {
         batch_lsn: Lsn,
         ref_counts: &mut impl SegmentRefCounts,
     ) {
-        let boundaries = [Boundary::before(entry), Boundary::after(entry)];
+        let keys = (SearchKeys::of(entry), Boundary::after(entry));
         let bytes = entry.record_bytes() as u32; // the size of one record fits
-        self.repoint(entry.position(), boundaries, lsn, bytes, batch_lsn, ref_counts);
+        self.repoint(entry.position(), keys, lsn, bytes, batch_lsn, ref_counts);
     }
 
-    /// Points the index at a new location for one entry, given the boundaries before and after the entry.
+    /// Points the index at a new location for one entry, given its keys and the boundary after it.
     fn repoint(
         &mut self,
         position: Position,
-        [mut before, after]: [Boundary; 2],
+        (SearchKeys { mut before, record_time }, after): (SearchKeys, Boundary),
         lsn: Lsn,
         bytes: u32,
         batch_lsn: Lsn,
@@ -251,7 +259,7 @@ impl PartitionLog {
             *next = after.tighter(*next);
         }
         let slot = self.spans.partition_point(|s| s.first < index);
-        if !self.try_extend_span(slot, position, lsn, bytes, batch_lsn) {
+        if !self.try_extend_span(slot, position, record_time, lsn, bytes, batch_lsn) {
             let first = index;
             let generation = position.generation;
             let span = LookupSpan {
@@ -263,6 +271,7 @@ impl PartitionLog {
                 record_bytes: bytes,
                 is_contiguous: true,
                 before,
+                record_time,
             };
             if self.spans.capacity() == 0 {
                 // Most moved entries belong to idle partitions, which never get a second span.
@@ -367,7 +376,8 @@ impl PartitionLog {
             let bytes = prorate(range.bytes, last.0 + 1 - first.0, range.last.0 + 1 - range.first.0);
             let extends_previous = matches!(self.find(first.prev()), Some(EntryLocation::Segment { segment, .. }) if segment == target);
             self.split_ref((first, last), ref_last, bytes, range.after, ref_counts);
-            let new = SegmentRef { first, segment: target, before, bytes };
+            let new =
+                SegmentRef { first, segment: target, before, record_time: range.record_time.into(), bytes };
             self.insert_ref(new, extends_previous, bytes != range.bytes, ref_counts);
             (from, has_switched) = (last.next(), true);
         }
@@ -401,6 +411,8 @@ impl PartitionLog {
     ) {
         let slot = self.refs.partition_point(|r| r.first < new.first);
         if extends_previous {
+            let previous = &mut self.refs.make_mut()[slot - 1];
+            previous.record_time = previous.record_time.max(new.record_time);
             self.resize_ref(
                 slot - 1,
                 self.refs[slot - 1].bytes.saturating_add(new.bytes),
@@ -533,8 +545,17 @@ impl PartitionLog {
             let first = span.first.max(self.low_water);
             let bytes = prorate(span.record_bytes, span.last().0 + 1 - first.0, span.count.into());
             match refs.last_mut() {
-                Some(last) if next_index == Some(span.first) => last.bytes = last.bytes.saturating_add(bytes),
-                _ => refs.push(SegmentRef { first, segment: base, before: span.before, bytes }),
+                Some(last) if next_index == Some(span.first) => {
+                    last.bytes = last.bytes.saturating_add(bytes);
+                    last.record_time = last.record_time.max(span.record_time.into());
+                }
+                _ => refs.push(SegmentRef {
+                    first,
+                    segment: base,
+                    before: span.before,
+                    record_time: span.record_time.into(),
+                    bytes,
+                }),
             }
             next_index = Some(span.last().next());
         }
@@ -559,6 +580,26 @@ impl PartitionLog {
         let start_in_refs =
             seek.floor(self.refs.len(), |slot| self.refs.get(slot).map(|r| (r.first, r.before)));
         start_in_spans.max(start_in_refs).max(self.low_water).max(Index(1))
+    }
+
+    /// Skips the spans and refs from the entry `first` on whose record times are all below `min`. Returns the entry
+    /// after them, which may be past the end of the log.
+    pub(crate) fn skip_older(&self, mut first: Index, min: RecordMs) -> Index {
+        while min > RecordMs(0) {
+            let next = match self.find(first) {
+                Some(EntryLocation::Span(slot)) => skip_older_spans(self.spans.range(slot..), first, min),
+                Some(EntryLocation::Segment { last, .. }) => {
+                    let slot = self.refs.partition_point(|r| r.first <= first) - 1;
+                    if self.refs[slot].record_time.to_ms() < min { last.next() } else { first }
+                }
+                None => first,
+            };
+            if next == first {
+                break;
+            }
+            first = next;
+        }
+        first
     }
 
     /// Locates the entry at `index`. Returns `None` if it is not in the log.
@@ -646,6 +687,11 @@ mod tests {
         Position::new(Index(index), Generation(generation))
     }
 
+    /// The record time of an entry, which does not follow the order of the entries.
+    fn record_time(index: u64) -> RecordMs {
+        RecordMs(index * 37 % 101 * 700)
+    }
+
     /// An entry of two records, whose timestamp is ten times its index.
     fn entry(position: Position) -> RecordHeader {
         let Position { index, generation } = position;
@@ -653,6 +699,8 @@ mod tests {
         (header.index, header.generation, header.prev_generation) = (index, generation, generation);
         (header.offset, header.batch.count) = (Offset(index.0 * 2), 2);
         header.timestamp = ReplicatedMs(index.0 * 10);
+        header.batch.format = tidelog_types::BatchHead::KAFKA;
+        header.set_record_time(&[&[0; 14][..], &record_time(index.0).0.to_be_bytes()].concat());
         header
     }
 
@@ -664,7 +712,7 @@ mod tests {
         batch: Lsn,
         ref_counts: &mut Counts,
     ) {
-        log.append(position, Boundary::before(&entry(position)), lsn, bytes, batch, ref_counts);
+        log.append(position, SearchKeys::of(&entry(position)), lsn, bytes, batch, ref_counts);
     }
 
     // In these tests, a segment's first batch is at offset 8192, and its first record follows the 128-byte batch header
@@ -818,7 +866,8 @@ mod tests {
                         let source = Lsn(source * SEGMENT_BYTES);
                         let before = boundary_before(first);
                         let after = boundary_before(last + 1);
-                        let range = CopiedRange { first: Index(first), last: Index(last), source, bytes: 640, before, after };
+                        let record_time = (first..=last).map(record_time).max().unwrap_or_default();
+                        let range = CopiedRange { first: Index(first), last: Index(last), source, bytes: 640, before, after, record_time };
                         for index in first..=last {
                             if log.next_range_in(source, Index(index), Index(index)).is_some() {
                                 model[index as usize - 1].1 = target * SEGMENT_BYTES;
@@ -848,6 +897,8 @@ mod tests {
                     let start = log.search_start(Seek::Offset(Offset(index.0 * 2 + 1)));
                     prop_assert!(start <= index && log.find(start) == log.find(index), "{} for {}", start, index);
                     prop_assert!(log.search_start(Seek::Time(ReplicatedMs(index.0 * 10))) <= index);
+                    prop_assert!(log.skip_older(Index(low_water), record_time(index.0)) <= index);
+                    prop_assert_eq!(log.skip_older(index, RecordMs(70_001)), log.last.index.next());
                     match log.find(index) {
                         Some(EntryLocation::Span(slot)) => {
                             let span = log.span(slot).unwrap();

@@ -76,7 +76,16 @@ mod tests {
                 shared_copy = refs.clone();
             }
             let first = Index(i as u64);
-            refs.insert(i, SegmentRef { first, segment: Lsn(0), before: Boundary::UNKNOWN, bytes: 64 });
+            refs.insert(
+                i,
+                SegmentRef {
+                    first,
+                    segment: Lsn(0),
+                    before: Boundary::UNKNOWN,
+                    record_time: Default::default(),
+                    bytes: 64,
+                },
+            );
         }
         assert_eq!((shared_copy.len(), refs.len()), (550, 600));
         assert!(refs.memory_bytes() <= size_of_val(&*refs) * 9 / 8);

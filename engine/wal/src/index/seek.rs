@@ -4,9 +4,12 @@
 //! `partition`) has the [`Boundary`], which is the offset and the timestamp before its first entry. A binary search by
 //! offset or time therefore works just like a search by index. Next to corrupt entries the boundary is unknown, so the
 //! search starts earlier.
+//!
+//! The timestamps that Kafka producers give their records have no order. So each span and ref also has the highest such
+//! timestamp of its entries, and a search for one walks through the index and skips the elements that are too old.
 
 use crate::format::Boundary;
-use tidelog_types::{Index, Offset, RecordHeader, ReplicatedMs};
+use tidelog_types::{Index, Offset, RecordHeader, RecordMs, ReplicatedMs};
 
 /// The target of a search in a partition's log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -15,20 +18,33 @@ pub enum Seek {
     Offset(Offset),
     /// The first entry, of any kind, whose timestamp is at or after this time.
     Time(ReplicatedMs),
+    /// The first entry that is not before the offset `from`, and whose [record time](RecordHeader::record_time) is at
+    /// least `min`.
+    RecordTime {
+        /// The offset at which the search begins.
+        from: Offset,
+        /// The lowest timestamp that matches.
+        min: RecordMs,
+    },
 }
 
 impl Seek {
     /// Whether the target is past all entries before the boundary.
     fn is_past(self, boundary: Boundary) -> bool {
         match self {
-            Seek::Offset(offset) => boundary.offset <= offset,
+            Seek::Offset(offset) | Seek::RecordTime { from: offset, .. } => boundary.offset <= offset,
             Seek::Time(time) => boundary.time < time,
         }
     }
 
     /// Whether the target is past this entry.
     pub(crate) fn skips(self, entry: &RecordHeader) -> bool {
-        self.is_past(Boundary::after(entry))
+        self.is_past(Boundary::after(entry)) || entry.record_time() < self.min_record_time()
+    }
+
+    /// The search skips all entries whose record time is below this one.
+    pub(crate) fn min_record_time(self) -> RecordMs {
+        if let Seek::RecordTime { min, .. } = self { min } else { RecordMs(0) }
     }
 
     /// Searches `count` ascending start points, and returns the highest index at or before the target, or zero if there

@@ -5,7 +5,7 @@
 
 use crate::format::{Boundary, SummarySpan};
 use tidelog_types::limits::RECORD_ALIGN;
-use tidelog_types::{Generation, Index, Lsn};
+use tidelog_types::{Generation, Index, Lsn, RecordHeader, RecordMs};
 
 /// The location of consecutive entries of one generation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -23,13 +23,24 @@ pub(crate) struct LookupSpan {
     pub(crate) is_contiguous: bool,
     /// The boundary before `first`.
     pub(crate) before: Boundary,
+    /// No entry has a higher record time. The bound stays as it is when entries are removed.
+    pub(crate) record_time: RecordMs,
 }
 
 impl LookupSpan {
     /// Converts a span from the summary of the segment at `base`.
     pub(crate) fn from_summary(span: &SummarySpan, base: Lsn) -> LookupSpan {
-        let SummarySpan { first, generation, offset, count, bytes, record_bytes, is_contiguous, before } =
-            *span;
+        let SummarySpan {
+            first,
+            generation,
+            offset,
+            count,
+            bytes,
+            record_bytes,
+            is_contiguous,
+            before,
+            record_time,
+        } = *span;
         LookupSpan {
             first,
             generation,
@@ -39,6 +50,7 @@ impl LookupSpan {
             record_bytes,
             is_contiguous,
             before,
+            record_time,
         }
     }
     /// Whether the span's entries are corrupt, which a size of 0 indicates.
@@ -73,6 +85,25 @@ impl LookupSpan {
     }
 }
 
+/// What the index records of an entry's times and offset.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct SearchKeys {
+    /// The entry's own offset and timestamp.
+    pub(crate) before: Boundary,
+    pub(crate) record_time: RecordMs,
+}
+
+impl SearchKeys {
+    /// The keys of a corrupt entry.
+    pub(crate) const UNKNOWN: SearchKeys =
+        SearchKeys { before: Boundary::UNKNOWN, record_time: RecordMs::UNKNOWN };
+
+    #[inline]
+    pub(crate) fn of(entry: &RecordHeader) -> SearchKeys {
+        SearchKeys { before: Boundary::before(entry), record_time: entry.record_time() }
+    }
+}
+
 /// A pointer to an old segment or a sorted segment. That file holds the entries from `first` up to the next ref or
 /// span.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -82,8 +113,28 @@ pub(crate) struct SegmentRef {
     pub(crate) segment: Lsn,
     /// The boundary before `first`.
     pub(crate) before: Boundary,
+    /// No entry has a higher record time. The bound stays as it is when entries are removed.
+    pub(crate) record_time: RecordSeconds,
     /// The bytes of the ref's entries, never 0. This is an estimate once some entries have been removed from the ref.
     pub(crate) bytes: u32,
+}
+
+const _: () = assert!(size_of::<SegmentRef>() == 40, "refs make up most of a large WAL's memory");
+
+/// A record time that is rounded up to seconds, so that it takes less memory.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+pub(crate) struct RecordSeconds(u32);
+
+impl From<RecordMs> for RecordSeconds {
+    fn from(time: RecordMs) -> RecordSeconds {
+        RecordSeconds(time.0.div_ceil(1000).try_into().unwrap_or(u32::MAX))
+    }
+}
+
+impl RecordSeconds {
+    pub(crate) fn to_ms(self) -> RecordMs {
+        if self.0 == u32::MAX { RecordMs::UNKNOWN } else { RecordMs(u64::from(self.0) * 1000) }
+    }
 }
 
 /// Estimates the bytes of `count` entries, given that `total` entries have `bytes`.
@@ -103,6 +154,8 @@ pub(crate) struct CopiedRange {
     /// The boundaries before `first` and after `last`.
     pub(crate) before: Boundary,
     pub(crate) after: Boundary,
+    /// The highest record time of the entries.
+    pub(crate) record_time: RecordMs,
 }
 
 /// The first index of a generation.
@@ -119,4 +172,20 @@ pub(crate) enum EntryLocation {
     Span(usize),
     /// Somewhere in the file at `segment`, which also has the entries up to `last`.
     Segment { segment: Lsn, last: Index },
+}
+
+/// Skips the leading `spans` whose record times are all below `min`, up to a gap between two of them. The first span
+/// should contain the entry `first`. Returns the first entry that was not skipped.
+pub(crate) fn skip_older_spans<'a>(
+    spans: impl Iterator<Item = &'a LookupSpan>,
+    mut first: Index,
+    min: RecordMs,
+) -> Index {
+    for span in spans {
+        if span.first > first || span.record_time >= min {
+            break;
+        }
+        first = span.last().next();
+    }
+    first
 }

@@ -158,6 +158,7 @@ mod tests {
             record_bytes: 64,
             is_contiguous: true,
             before: Boundary::UNKNOWN,
+            record_time: Default::default(),
         };
         let by_partition = [(PartitionId(1), vec![span(first)]), (PartitionId(2), vec![span(first + 1)])];
         Block::SegmentSpans(Arc::new(by_partition.into_iter().collect()))

@@ -209,6 +209,7 @@ pub(super) fn intact_entries(
                 record_bytes: bytes,
                 is_contiguous: true,
                 before,
+                record_time: header.record_time(),
             };
             intact_spans.entry(header.partition).or_default().push(span);
         })

@@ -10,7 +10,7 @@
 use crate::batch::builder::RecordPlacement;
 use crate::batch::layout::{RecordClass, RecordShape};
 use crate::batch::spans::EntrySpan;
-use crate::format::Boundary;
+use crate::index::span::SearchKeys;
 use crate::scan::disk::BlockingDisk;
 use crate::scan::salvage::lost_entries_range;
 use crate::segment::allocator::SegmentAllocator;
@@ -117,7 +117,7 @@ impl<'a> EpochWriter<'a> {
             let record_lsn = batch_lsn.plus(offset as u64);
             log.append(
                 record.position(),
-                Boundary::before(record),
+                SearchKeys::of(record),
                 record_lsn,
                 encoded.len() as u32,
                 batch_lsn,

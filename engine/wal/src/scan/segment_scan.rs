@@ -7,8 +7,9 @@
 //!
 //! The result is a list of spans for each partition. A sorted segment holds records back to back without batches.
 
-use crate::format::{BATCHES_START, BatchHeader, Boundary};
+use crate::format::{BATCHES_START, BatchHeader};
 use crate::index::partition::{PartitionLog, SegmentRefCounts};
+use crate::index::span::SearchKeys;
 use crate::index::summary_cache::SegmentSpans;
 use crate::options::Options;
 use crate::scan::record_walk::RecordWalk;
@@ -227,7 +228,7 @@ impl SegmentScan {
             log.last_time = None; // the previous entry was not found
         }
         let len = record.record_bytes() as u32; // a record's length fits in `u32`
-        log.append(record.position(), Boundary::before(record), lsn, len, batch_lsn, &mut NoRefCounts);
+        log.append(record.position(), SearchKeys::of(record), lsn, len, batch_lsn, &mut NoRefCounts);
     }
 
     fn truncate(&mut self, record: &RecordHeader) {

@@ -23,7 +23,7 @@ use tidelog_types::{Generation, Index, Lsn, NodeId, PartitionId, Position, Repli
 
 /// The maximum size of a checkpoint in bytes, because recovery must hold it in memory.
 pub(crate) const CHECKPOINT_BYTES_MAX: u64 = 1 << 30;
-const CONTENT_VERSION: u64 = 3;
+const CONTENT_VERSION: u64 = 4;
 const PAGE: u64 = PAGE_BYTES as u64;
 /// Records are aligned to this many bytes, so their positions and lengths are stored in these units.
 const UNIT: u64 = RECORD_ALIGN as u64;
@@ -179,6 +179,7 @@ fn encode_refs(out: &mut Vec<u8>, refs: &[SegmentRef]) {
         varint::put_delta(out, segment_ref.segment.0 / PAGE, prev_page);
         varint::put(out, u64::from(segment_ref.bytes).div_ceil(UNIT));
         segment_ref.before.put(out, &mut boundary);
+        segment_ref.before.put_record_time(out, segment_ref.record_time.to_ms());
         (prev_index, prev_page) = (segment_ref.first.0, segment_ref.segment.0 / PAGE);
     }
 }
@@ -214,6 +215,7 @@ fn encode_partition(out: &mut Vec<u8>, id: PartitionId, log: &PartitionLog, stat
         varint::put(out, u64::from(span.bytes) / UNIT * 2 + u64::from(span.is_contiguous));
         varint::put(out, u64::from(span.record_bytes));
         span.before.put(out, &mut boundary);
+        span.before.put_record_time(out, span.record_time);
         index = span.last().0 + 1;
         prev_lsn_units = span.lsn.0 / UNIT;
     }
@@ -338,6 +340,7 @@ fn decode_refs(
             first: Index(index),
             segment,
             before: fields.boundary(&mut boundary)?,
+            record_time: fields.record_time(boundary)?.into(),
             bytes,
         });
     }
@@ -407,6 +410,7 @@ fn decode_log(fields: &mut FieldReader<'_>) -> Result<PartitionLog, FormatError>
             record_bytes,
             is_contiguous,
             before,
+            record_time: fields.record_time(before)?,
         });
     }
     Ok(log)
@@ -429,6 +433,7 @@ mod tests {
     use crate::segment::name::SORTED_START;
     use crate::worked;
     use tidelog_types::Offset;
+    use tidelog_types::RecordMs;
 
     const DOCUMENT: &str = include_str!("../../pages/checkpoint.txt");
 
@@ -489,11 +494,24 @@ mod tests {
                 record_bytes,
                 is_contiguous,
                 before,
+                record_time: RecordMs(before.time.0 + 10),
             })
             .into(),
             refs: vec![
-                SegmentRef { first: Index(3), segment: SORTED_START, before: boundary(0, 1000), bytes: 256 },
-                SegmentRef { first: Index(5), segment: Lsn(0), before: boundary(8, 1004), bytes: 256 },
+                SegmentRef {
+                    first: Index(3),
+                    segment: SORTED_START,
+                    before: boundary(0, 1000),
+                    record_time: RecordMs(1004).into(),
+                    bytes: 256,
+                },
+                SegmentRef {
+                    first: Index(5),
+                    segment: Lsn(0),
+                    before: boundary(8, 1004),
+                    record_time: RecordMs(999).into(),
+                    bytes: 256,
+                },
             ]
             .into(),
             ..PartitionLog::default()
@@ -537,7 +555,7 @@ mod tests {
         let bytes = worked::example(DOCUMENT, 1);
         let mut cursor = 0;
         let mut take = |count| read_varints(&bytes, &mut cursor, count);
-        assert_eq!(take(4), [3, 0x40_3000, 0xdead_beef, 6], "version, last batch");
+        assert_eq!(take(4), [4, 0x40_3000, 0xdead_beef, 6], "version, last batch");
         assert_eq!(take(3), [0x2000, 0x4000, 300], "older checkpoint");
         assert_eq!(take(2), [40, 6], "catalog mark");
         // The zigzag encoding of a positive difference. That of `-delta` is `zigzag(delta) - 1`.
@@ -546,8 +564,14 @@ mod tests {
         assert_eq!(take(10), [3, 4, 1, 9, 2, 1030, 7, 3, 5, 1], "hard state, last, marks, snapshot");
         assert_eq!(take(5), [2, 2, 1, 4, 2], "generations: from 2 on, and from 6");
         assert_eq!(take(1), [2], "spans");
-        assert_eq!(take(8), [7, 2, 2, zigzag(0x40_2080 / 64), 3 * 2 + 1, 192, zigzag(12), zigzag(1010)]);
-        assert_eq!(take(8), [0, 1, 2, zigzag((0x2200 - 0x2080) / 64), 2 * 2, 64, zigzag(5), zigzag(10)]);
+        assert_eq!(
+            take(9),
+            [7, 2, 2, zigzag(0x40_2080 / 64), 3 * 2 + 1, 192, zigzag(12), zigzag(1010), zigzag(10)]
+        );
+        assert_eq!(
+            take(9),
+            [0, 1, 2, zigzag((0x2200 - 0x2080) / 64), 2 * 2, 64, zigzag(5), zigzag(10), zigzag(10)]
+        );
         assert_eq!(take(1), [4]);
         assert_eq!(&bytes[cursor..cursor + 4], b"busy");
         cursor += 4;
@@ -571,13 +595,13 @@ mod tests {
             "small partitions, and the summary chunk"
         );
         assert_eq!(
-            take(6),
-            [2, 3, zigzag(1 << 50), 4, 0, zigzag(1000)],
+            take(7),
+            [2, 3, zigzag(1 << 50), 4, 0, zigzag(1000), zigzag(1000)],
             "refs: from 3 on, in the sorted segment"
         );
         assert_eq!(
-            take(5),
-            [2, zigzag(1 << 50) - 1, 4, zigzag(8), zigzag(4)],
+            take(6),
+            [2, zigzag(1 << 50) - 1, 4, zigzag(8), zigzag(4), zigzag(4) - 1],
             "from 5 on, in the first segment"
         );
         assert_eq!(take(1), [0], "no refs");

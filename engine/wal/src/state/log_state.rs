@@ -9,10 +9,11 @@
 //! spans in its footer.
 
 use crate::error::OpenError;
-use crate::format::{BatchHeader, Boundary, CheckpointEnd, FormatError};
+use crate::format::{BatchHeader, CheckpointEnd, FormatError};
 use crate::index::partition::SegmentRefCounts;
 use crate::index::partitions::PartitionIndexes;
 use crate::index::span::EntryLocation;
+use crate::index::span::SearchKeys;
 use crate::scan::salvage::{LostEntries, SalvagedContent, SalvagedItem, lost_entries_range};
 use crate::scan::scanner::{SegmentSource, records_of};
 use crate::segment::table::SegmentTable;
@@ -197,7 +198,7 @@ impl ReplayedState {
                 return Err("an entry does not follow the previous entry: entries are lost");
             }
             let bytes = record.record_bytes() as u32; // a record's length fits in `u32`
-            log.append(record.position(), Boundary::before(record), lsn, bytes, batch_lsn, &mut self.files);
+            log.append(record.position(), SearchKeys::of(record), lsn, bytes, batch_lsn, &mut self.files);
             replay.entry(record.partition, &record.meta(), payload);
         }
         Ok(())
@@ -401,14 +402,7 @@ impl ReplayedState {
                 let lsn = batch_lsn.plus(*offset as u64);
                 let bytes = record.record_bytes() as u32;
                 log.close_span();
-                log.append(
-                    record.position(),
-                    Boundary::before(record),
-                    lsn,
-                    bytes,
-                    batch_lsn,
-                    &mut self.files,
-                );
+                log.append(record.position(), SearchKeys::of(record), lsn, bytes, batch_lsn, &mut self.files);
                 log.close_span();
                 replay.header_of_corrupt_entry(partition, &record.meta());
             } else {

@@ -14,6 +14,7 @@ use crate::batch::spans::EntrySpan;
 use crate::error::{Busy, WalBusyReason};
 use crate::format::Boundary;
 use crate::index::partition::PartitionLog;
+use crate::index::span::SearchKeys;
 use crate::segment::table::SegmentTable;
 use crate::wal::Wal;
 use crate::wal::shared_state::records_in;
@@ -116,7 +117,7 @@ impl Wal {
         let record_lsn = batch_lsn.plus(offset as u64);
         log.append(
             header.position(),
-            Boundary::before(header),
+            SearchKeys::of(header),
             record_lsn,
             shape.bytes() as u32,
             batch_lsn,
@@ -222,7 +223,8 @@ impl Wal {
             let offset = first_record_offset + record_start;
             let record_lsn = batch_lsn.plus(offset as u64);
             let before = Boundary { offset: meta.offset, time: meta.timestamp };
-            log.append(meta.position, before, record_lsn, record.len() as u32, batch_lsn, &mut shared.files);
+            let keys = SearchKeys { before, record_time: header.record_time(meta) };
+            log.append(meta.position, keys, record_lsn, record.len() as u32, batch_lsn, &mut shared.files);
             let generation = meta.position.generation;
             let index = meta.position.index;
             let span = EntrySpan { partition, generation, index, offset, kind: meta.kind };

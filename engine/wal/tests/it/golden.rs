@@ -223,6 +223,7 @@ fn summary_matches_documented_example() {
         record_bytes: 192,
         is_contiguous: true,
         before: Boundary { offset: Offset(5), time: ReplicatedMs(1000) },
+        record_time: tidelog_types::RecordMs(1002),
     };
     let spans = [span];
     let groups = [(PartitionId(3), spans.as_slice())];

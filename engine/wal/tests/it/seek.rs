@@ -20,7 +20,10 @@ fn max_reads_per_seek(harness: &mut ModelHarness, partition: u64, step: usize) -
         for (seek, expected) in harness.seeks(partition, index) {
             let reads_before = harness.wal().stats().disk_reads;
             assert_eq!(harness.read_at(partition, seek, 1).unwrap().first.0, expected, "{seek:?}");
-            max_reads = max_reads.max(harness.wal().stats().disk_reads - reads_before);
+            // A search by record time may read every chunk of one summary.
+            if !matches!(seek, Seek::RecordTime { .. }) {
+                max_reads = max_reads.max(harness.wal().stats().disk_reads - reads_before);
+            }
             // `floor` is a lower bound of the index, which the WAL finds without I/O.
             assert!(harness.wal().floor(PartitionId(partition), seek).0 <= expected);
         }
@@ -126,7 +129,7 @@ fn seek_never_skips_corrupt_entry_that_may_be_target() {
         [((0, 5), false)].into(),
         "entry 5 of partition 0 is corrupt, and not merely a possible torn write"
     );
-    let [(seek_by_offset, _), _] = harness.seeks(0, 5);
+    let [(seek_by_offset, _), ..] = harness.seeks(0, 5);
     assert!(matches!(harness.read_at(0, seek_by_offset, 1), Err(ReadError::Corrupt { index: Index(5), .. })));
     assert!((1..=9).all(|index| harness.check_seeks(0, index)));
     harness.repair_lost();
@@ -154,7 +157,7 @@ fn ten_readers_of_old_entries_share_their_disk_reads() {
                 // All readers that are at most a page ahead of the slowest read at the same time.
                 let due = (0..readers).filter(|reader| positions[*reader] < slowest + 4);
                 let reads = Vec::from_iter(due.map(|reader| {
-                    let [(seek, _), _] = harness.seeks(0, positions[reader]);
+                    let [(seek, _), ..] = harness.seeks(0, positions[reader]);
                     (reader, harness.start_read_at(0, seek, (32 << 10) + reader * 3000))
                 }));
                 for (reader, read) in reads {

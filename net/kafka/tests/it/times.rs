@@ -4,7 +4,6 @@ use crate::harness::*;
 use crate::random::Random;
 use bytes::{Buf, Bytes};
 use futures_util::StreamExt;
-use std::task::Poll;
 use tidelog::{NodeId, Offset};
 use tidelog_kafka::wire::Decoder;
 
@@ -107,11 +106,11 @@ fn lookups_by_time_find_only_the_survivors_of_compaction() {
         |harness: &mut Harness| [MAX_TIMESTAMP, 0, 25, 31].map(|it| look_up_at_leader(harness, it).unwrap());
     produce(&mut harness, &[900, 10, 20, 30]);
     assert_eq!(look_up_all(&mut harness), [(0, 900); 4]);
-    // These records replace the first two, whose timestamps are still in the leader's index.
+    // These records replace the first two, whose timestamps are still in the index of the leader's WAL.
     produce(&mut harness, &[5, 15]);
     harness.wait(14 * SECOND);
     assert_eq!(look_up_all(&mut harness), [(3, 30), (2, 20), (3, 30), NOT_FOUND]);
-    // The next leader has no index, and the log has a record after the compacted ones.
+    // Another node leads next, and the log has a record after the compacted ones.
     let leader = harness.leader();
     harness.lose_power(leader);
     harness.wait(5 * SECOND);
@@ -119,58 +118,32 @@ fn lookups_by_time_find_only_the_survivors_of_compaction() {
     assert_eq!(look_up_all(&mut harness), [(6, 40), (2, 20), (3, 30), (6, 40)]);
 }
 
-/// The log has 24 MiB, of which the node caches the last 8 MiB.
+/// The log has 24 MiB, of which a node caches the last 8 MiB.
 #[test]
-fn lookup_in_old_timestamps_reads_little_and_is_retriable_while_index_is_rebuilt() {
-    let mut harness = Harness::new(1, 1, &[("wal.cache", "8MiB")]);
+fn lookup_reads_little_after_restart_and_on_node_that_has_never_led() {
+    let mut harness = Harness::new(1, 3, &[("wal.cache", "8MiB"), ("scrub.rate", "0B")]);
     // Record n has the timestamp 10 n, except that record 29 has the highest one.
     for offset in 0..48 {
         let timestamp = if offset == 29 { 5000 } else { 10 * offset };
-        assert_eq!(harness.produce(1, timed_batch(&[timestamp], 512 << 10)), Ok(offset));
+        let leader = harness.leader();
+        assert_eq!(harness.produce(leader, timed_batch(&[timestamp], 512 << 10)), Ok(offset));
     }
-    let handles = |harness: &Harness| harness.cluster.config_and_handles(NodeId(1)).1.clone();
-    let check_cheap_lookups = |harness: &mut Harness| {
+    for _ in 0..3 {
+        let leader = harness.leader();
+        let node = harness.cluster.config_and_handles(NodeId(leader as u64)).1.clone();
         for (timestamp, expected) in [(275, (28, 280)), (MAX_TIMESTAMP, (29, 5000)), (5001, NOT_FOUND)] {
-            let bytes_before = handles(harness).metrics().read_bytes;
-            assert_eq!(found(&harness.call(1, &request(timestamp))), Ok(expected));
+            let bytes_before = node.metrics().read_bytes;
+            assert_eq!(found(&harness.call(leader, &request(timestamp))), Ok(expected));
             harness.wait(SECOND);
-            let bytes = handles(harness).metrics().read_bytes - bytes_before;
-            assert!(bytes < 3 * MIB, "the lookup of {timestamp} has read {bytes} bytes");
+            let bytes = node.metrics().read_bytes - bytes_before;
+            assert!(bytes < 2 * MIB, "the lookup of {timestamp} has read {bytes} bytes");
         }
-    };
-    let restart = |harness: &mut Harness| {
-        harness.lose_power(1);
-        harness.start(1);
+        (1..=3).for_each(|node| harness.lose_power(node));
+        (1..=3).filter(|node| *node != leader).for_each(|node| harness.start(node));
         harness.leader();
-        harness.wait(SECOND);
-    };
-    check_cheap_lookups(&mut harness);
-
-    // A request waits for a short rebuild, which ends at the answer.
-    restart(&mut harness);
-    let bytes_before = handles(&harness).metrics().read_bytes;
-    assert_eq!(found(&harness.call(1, &request(115))), Ok((12, 120)));
-    harness.wait(SECOND);
-    let bytes = handles(&harness).metrics().read_bytes - bytes_before;
-    assert!(bytes < 20 * MIB, "the rebuild has read {bytes} bytes");
-    assert_eq!(found(&harness.call(1, &request(MAX_TIMESTAMP))), Ok((29, 5000)));
-    check_cheap_lookups(&mut harness);
-
-    // The disk hangs in the middle of a rebuild, for longer than a request waits.
-    restart(&mut harness);
-    let mut connection = harness.net.connect(1);
-    let node = handles(&harness);
-    let bytes_before = node.metrics().read_bytes;
-    connection.send(&request(MAX_TIMESTAMP));
-    harness.run(std::future::poll_fn(|_| {
-        if node.metrics().read_bytes > bytes_before + 8 * MIB { Poll::Ready(()) } else { Poll::Pending }
-    }));
-    harness.cluster.world().hang_disk(1, 4 * SECOND);
-    let response = harness.run(connection.receive::<list_offsets::Request>()).unwrap();
-    assert_eq!(found(&response), Err(Code::LEADER_NOT_AVAILABLE));
-    // The rebuild ends without another request.
-    harness.wait(5 * SECOND);
-    check_cheap_lookups(&mut harness);
+        harness.start(leader);
+        harness.wait(3 * SECOND);
+    }
 }
 
 #[test]

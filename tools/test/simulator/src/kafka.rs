@@ -52,6 +52,7 @@ pub(crate) mod event {
     pub(super) const DEDUPLICATED: &str = "kafka: a stored batch is retried";
     pub(super) const NEW_EPOCH: &str = "kafka: a producer raises its epoch";
     pub(super) const FETCHED: &str = "kafka: fetches with records";
+    pub(crate) const FOUND_BY_TIME: &str = "kafka: a lookup by time finds a record";
     pub(super) const REDIRECTED: &str = "kafka: a consumer is redirected";
     pub(super) const OUT_OF_RANGE: &str = "kafka: retention overtakes a consumer";
     pub(super) const BROKEN: &str = "kafka: a connection breaks at random";
@@ -64,12 +65,13 @@ pub(crate) mod event {
     pub(crate) const EXPIRED: &str = "kafka compaction: an expired tombstone is skipped";
 
     /// The events that every campaign must show. The other two need several rare choices in one seed.
-    pub(super) const EXPECTED: [&str; 13] = [
+    pub(super) const EXPECTED: [&str; 14] = [
         ACKNOWLEDGED,
         REJECTED,
         DEDUPLICATED,
         NEW_EPOCH,
         FETCHED,
+        FOUND_BY_TIME,
         OUT_OF_RANGE,
         BROKEN,
         ASSIGNED,

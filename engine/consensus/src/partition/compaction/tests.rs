@@ -71,7 +71,13 @@ fn carried_entry(index: u64, (number, end): (u64, u64), offsets: Range<u64>) -> 
     let newest = ReplicatedMs(if offsets.end <= 10 { 0 } else { 1000 });
     let offsets = Offsets { start: Offset(offsets.start), end: Offset(offsets.end) };
     let cycle = Cycle { number, end: Offset(end), ..Cycle::default() };
-    let control = Control::Carried(Carried { offsets, cycle, newest, batch_bytes: 40 });
+    let control = Control::Carried(Carried {
+        offsets,
+        cycle,
+        newest,
+        batch_bytes: 40,
+        record_time: Default::default(),
+    });
     EntryMeta { batch: BatchHead::NONE, ..with_control(control, entry(index, 1, 0)) }
 }
 

@@ -10,7 +10,9 @@
 use crate::codec::{DecodeError, NumberReader, put_u64};
 use core::num::NonZeroU64;
 use tidelog_types::memory::LazyBox;
-use tidelog_types::{Carried, CarriedSet, Control, Cycle, EntryMeta, Index, Offset, Offsets, ReplicatedMs};
+use tidelog_types::{
+    Carried, CarriedSet, Control, Cycle, EntryMeta, Index, Offset, Offsets, RecordMs, ReplicatedMs,
+};
 
 /// One carried entry. See [`Carried`] for its fields.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -19,6 +21,7 @@ pub(crate) struct CarriedEntry {
     pub(crate) offsets: Offsets,
     pub(crate) cycle: Cycle,
     newest: ReplicatedMs,
+    record_time: RecordMs,
     bytes: u64,
     /// The end of the log's records when the entry was appended. The entry is released together with those records.
     pub(crate) log_end: Offset,
@@ -29,7 +32,8 @@ pub(crate) struct CarriedEntry {
 impl CarriedEntry {
     /// Returns the entry's content, except for the length of its batch.
     pub(crate) fn to_carried(self) -> Carried {
-        Carried { offsets: self.offsets, cycle: self.cycle, newest: self.newest, batch_bytes: 0 }
+        let CarriedEntry { offsets, cycle, newest, record_time, .. } = self;
+        Carried { offsets, cycle, newest, batch_bytes: 0, record_time }
     }
 }
 
@@ -45,14 +49,19 @@ impl CarriedDirectory {
     /// Records a new or repaired entry, if it is a carried entry that is not recorded yet.
     #[inline(never)]
     pub(crate) fn insert(&mut self, entry: &EntryMeta) {
-        let Control::Carried(Carried { offsets, cycle, newest, .. }) = entry.control else { return };
+        let Control::Carried(Carried { offsets, cycle, newest, record_time, .. }) = entry.control else {
+            return;
+        };
         let index = entry.position.index;
         let bytes = entry.record_bytes.into();
         if let Err(slot) = self.0.binary_search_by_key(&index, |entry| entry.index) {
             let previous = self.0[..slot].last().filter(|previous| previous.cycle.number == cycle.number);
             let cycle_bytes = previous.map_or(0, |previous| previous.cycle_bytes).saturating_add(bytes);
             let log_end = entry.offset;
-            self.0.insert(slot, CarriedEntry { index, offsets, cycle, newest, bytes, log_end, cycle_bytes });
+            self.0.insert(
+                slot,
+                CarriedEntry { index, offsets, cycle, newest, record_time, bytes, log_end, cycle_bytes },
+            );
         }
     }
 
@@ -130,6 +139,19 @@ impl CarriedDirectory {
         older_entries.last().map_or(Offset::ZERO, |entry| entry.offsets.end)
     }
 
+    /// Skips the entries of `set` from the offset `from` on whose records all have timestamps below `min`. Returns the
+    /// offset after them. It stops at an entry that is missing.
+    pub(crate) fn skip_older(&self, set: CarriedSet, mut from: Offset, min: RecordMs) -> Offset {
+        let entries = self.entries_of(set);
+        for entry in &entries[entries.partition_point(|entry| entry.offsets.end <= from)..] {
+            if entry.offsets.start > from || entry.record_time >= min {
+                break;
+            }
+            from = entry.offsets.end;
+        }
+        from
+    }
+
     /// Returns the highest offset at an entry boundary from which `set` still has at least `bytes` bytes, or zero if
     /// the whole set is smaller.
     pub(crate) fn first_to_retain(&self, set: CarriedSet, mut bytes: u64) -> Offset {
@@ -147,8 +169,11 @@ impl CarriedDirectory {
     pub(crate) fn encode(&self, first: Index, out: &mut Vec<u8>) {
         let entries = self.entries_from(first);
         put_u64(out, entries.len() as u64);
-        for &CarriedEntry { index, offsets, cycle, newest, bytes, log_end, cycle_bytes } in entries {
-            let of_entry = [index.0, offsets.start.0, offsets.end.0, newest.0, bytes, log_end.0];
+        for &CarriedEntry { index, offsets, cycle, newest, record_time, bytes, log_end, cycle_bytes } in
+            entries
+        {
+            let of_entry =
+                [index.0, offsets.start.0, offsets.end.0, newest.0, record_time.0, bytes, log_end.0];
             let of_cycle = [cycle.number, cycle.end.0, cycle.oldest_tombstone.0, cycle_bytes];
             of_entry.into_iter().chain(of_cycle).for_each(|number| put_u64(out, number));
         }
@@ -159,10 +184,10 @@ impl CarriedDirectory {
     /// # Errors
     /// If the bytes are not valid.
     pub(crate) fn decode(input: &mut NumberReader<'_>, last: Index) -> Result<CarriedDirectory, DecodeError> {
-        const ENTRY_BYTES: usize = 80;
+        const ENTRY_BYTES: usize = 88;
         let mut directory = CarriedDirectory::default();
         for _ in 0..input.count(ENTRY_BYTES)? {
-            let [index, start, end, newest, bytes, log_end] = input.numbers()?;
+            let [index, start, end, newest, record_time, bytes, log_end] = input.numbers()?;
             let [number, cycle_end, oldest_tombstone, cycle_bytes] = input.numbers()?;
             let cycle =
                 Cycle { number, end: Offset(cycle_end), oldest_tombstone: ReplicatedMs(oldest_tombstone) };
@@ -172,8 +197,18 @@ impl CarriedDirectory {
                 return Err(DecodeError::Contradiction("carried entries"));
             }
             let newest = ReplicatedMs(newest);
+            let record_time = RecordMs(record_time);
             let log_end = Offset(log_end);
-            directory.0.push(CarriedEntry { index, offsets, cycle, newest, bytes, log_end, cycle_bytes });
+            directory.0.push(CarriedEntry {
+                index,
+                offsets,
+                cycle,
+                newest,
+                record_time,
+                bytes,
+                log_end,
+                cycle_bytes,
+            });
         }
         Ok(directory)
     }

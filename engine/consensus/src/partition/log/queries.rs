@@ -8,7 +8,9 @@ use super::log_size::LogSize;
 use super::sessions::Sessions;
 use super::state::PartitionState;
 use core::time::Duration;
-use tidelog_types::{CarriedSet, Fence, Index, Offset, ReplicatedMs, ResourceId, SessionKey, SessionRef};
+use tidelog_types::{
+    CarriedSet, Fence, Index, Offset, RecordMs, ReplicatedMs, ResourceId, SessionKey, SessionRef,
+};
 
 impl Log {
     /// The partition's state after the last entry, which may still be truncated.
@@ -91,6 +93,11 @@ impl Log {
     /// Returns an offset below which all records of `set` were appended before `time`.
     pub fn carried_before(&self, set: CarriedSet, time: ReplicatedMs) -> Offset {
         self.carried().end_before(set, time)
+    }
+
+    /// Returns an offset such that all records of `set` from `from` up to that offset have timestamps below `min`.
+    pub fn skip_older_carried(&self, set: CarriedSet, from: Offset, min: RecordMs) -> Offset {
+        self.carried().skip_older(set, from, min)
     }
 
     /// Whether a compaction cycle may have ended without taking effect here. That is possible if the log has carried

@@ -133,6 +133,7 @@ impl World {
         self.import(id, |last| {
             let offsets = Offsets { start, end: last.offsets().end };
             let control = Control::Carried(Carried {
+                record_time: Default::default(),
                 offsets,
                 cycle: Cycle { number: last.position.index.0, end: offsets.end, ..Cycle::default() },
                 newest: last.timestamp,

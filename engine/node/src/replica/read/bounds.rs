@@ -50,8 +50,8 @@ pub(crate) fn committed_bounds(replica: &Replica) -> Bounds {
     }
 }
 
-/// Locates a read of the records from `from` up to, but excluding, `to`. `min_offset` is how far the search for a
-/// [`Start::First`] or [`Start::Time`] has progressed.
+/// Locates a read of the records from `from` up to, but excluding, `to`. `min_offset` is how far the search for a start
+/// other than an offset has progressed.
 pub(super) fn locate(
     bounds: Bounds,
     lineage: impl FnOnce(OffsetAndEpoch) -> Lineage,
@@ -60,6 +60,7 @@ pub(super) fn locate(
 ) -> ReadLocation {
     let first = match from {
         Start::First | Start::Time(_) => min_offset.max(bounds.start),
+        Start::RecordTime { from, .. } => from.max(min_offset).max(bounds.start),
         Start::End => bounds.end,
         Start::At(at) => match lineage(at) {
             Lineage::Shared => at.offset,
@@ -115,8 +116,10 @@ pub(super) fn find_source(replica: &Replica, from: Start, mut first: Offset) -> 
     if set.last > marks.high_water {
         return Source::Uncommitted(set.last);
     }
-    if let Start::Time(time) = from {
-        first = first.max(log.carried_before(set, time));
+    match from {
+        Start::Time(time) => first = first.max(log.carried_before(set, time)),
+        Start::RecordTime { min, .. } => first = log.skip_older_carried(set, first, min),
+        _ => {}
     }
     match log.carried_entry(set, first) {
         Some(index) => Source::Carried(index, first),

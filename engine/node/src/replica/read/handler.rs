@@ -75,6 +75,11 @@ fn is_retried(read: &PendingRead) -> bool {
     is_from_network_client(read) || read.wait_condition == Until::FirstRecord
 }
 
+/// Whether a read searches for its first record by a time. The search may skip every record.
+fn is_by_time(read: &PendingRead) -> bool {
+    matches!(read.from, Start::Time(_) | Start::RecordTime { .. })
+}
+
 fn held_back_error() -> RequestError {
     let reason = "this node's disk is not completing writes, so its replica cannot follow the leader";
     RequestError::unavailable(UnavailableReason::Other, reason)
@@ -562,6 +567,7 @@ impl ReadHandler<'_> {
         let has_records = match read.from {
             Start::At(at) => at.offset < bounds.end,
             Start::First | Start::Time(_) => read.min_offset.max(bounds.start) < bounds.end,
+            Start::RecordTime { from, .. } => from.max(read.min_offset).max(bounds.start) < bounds.end,
             Start::End => false,
         };
         let ignores_end =
@@ -589,6 +595,7 @@ impl ReadHandler<'_> {
         let last_readable = self.log.wal().readable(self.id);
         let (seek, needed_index) = match read.from {
             Start::Time(time) => (Seek::Time(time), high_water),
+            Start::RecordTime { min, .. } => (Seek::RecordTime { from: first, min }, high_water),
             _ => (Seek::Offset(first), self.replica.log().index_at_or_before(first).min(high_water)),
         };
         if needed_index > last_readable {
@@ -601,7 +608,7 @@ impl ReadHandler<'_> {
         // `Ok` has the entry that the read begins with, and `Err` the first entry that the cache does not rule out.
         let cached_index @ (Ok(first_candidate) | Err(first_candidate)) =
             self.log.wal().find_cached(self.id, seek);
-        if first_candidate > last && matches!(seek, Seek::Time(_)) {
+        if first_candidate > last && is_by_time(&read) {
             // Every committed entry is older than the requested time, so the read gets its response now or is parked.
             read.min_offset = committed_bounds(self.replica).end;
             let located = self.locate(read);
@@ -711,7 +718,7 @@ impl ReadHandler<'_> {
             return self.clients.respond_to_readers(read, Err(error));
         };
         let skips_records = offsets.start > read.min_offset.max(self.replica.state().start());
-        if skips_records && self.replica.has_gap() && !matches!(read.from, Start::Time(_)) {
+        if skips_records && self.replica.has_gap() && !is_by_time(&read) {
             return self.clients.respond_to_readers(read, Err(gap_error(self.id, offsets.start)));
         }
         if matches!(read.from, Start::At(_)) && offsets.start > read.min_offset {
@@ -723,7 +730,7 @@ impl ReadHandler<'_> {
         if start < end {
             return self.respond_with_records(read, Offsets { start, end }, range.buffers.into_vec());
         }
-        if matches!(read.from, Start::Time(_)) || start > read.min_offset {
+        if is_by_time(&read) || start > read.min_offset {
             (read.from, read.min_offset) = (Start::First, start);
             return self.schedule(read);
         }
@@ -752,9 +759,7 @@ impl ReadHandler<'_> {
             Ok(_) | Err(ReadError::Busy) => RequestError::busy(RETRY_AFTER),
             // Every entry was older than the requested time. Entries that were committed in the meantime may be older
             // too.
-            Err(ReadError::NotInLog { .. })
-                if matches!(read.from, Start::Time(_)) && !read.search.is_carried =>
-            {
+            Err(ReadError::NotInLog { .. }) if is_by_time(&read) && !read.search.is_carried => {
                 read.min_offset = read.search.end;
                 return self.schedule(read);
             }
@@ -902,7 +907,13 @@ mod tests {
             (
                 11,
                 RecordKind::Carried,
-                Control::Carried(Carried { offsets, cycle: Default::default(), newest, batch_bytes: 40 }),
+                Control::Carried(Carried {
+                    offsets,
+                    cycle: Default::default(),
+                    newest,
+                    batch_bytes: 40,
+                    record_time: Default::default(),
+                }),
             ),
             (
                 12,

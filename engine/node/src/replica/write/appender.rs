@@ -15,7 +15,7 @@ use tidelog_metadata::{GrantedTokens, PartitionMap};
 use tidelog_types::limits::PAYLOAD_BYTES_MAX;
 use tidelog_types::record::record_bytes;
 use tidelog_types::{
-    Clock, EntryMeta, Fence, Monotonic, Offsets, PartitionId, PrincipalId, SessionRef, checksum,
+    BatchHead, Clock, EntryMeta, Fence, Monotonic, Offsets, PartitionId, PrincipalId, SessionRef, checksum,
 };
 
 /// Proposes one batch of appends.
@@ -123,7 +123,7 @@ impl Appender<'_> {
                 None => (1, batch.head(), payload.len(), payload_crc),
             };
             consumed += appends - 1;
-            let has_extended_header = session.is_some() || fence.is_some();
+            let has_extended_header = session.is_some() || fence.is_some() || head.format == BatchHead::KAFKA;
             let record_bytes =
                 u32::try_from(record_bytes(payload_bytes, has_extended_header)).unwrap_or(u32::MAX);
             let proposal = Proposal::Append {

@@ -148,7 +148,10 @@ impl OperationHandler<'_> {
         header: &RecordHeader,
         payload: &[u8],
     ) -> Result<Option<EntryMeta>, Rejection> {
-        let backup_meta = header.meta();
+        let mut backup_meta = header.meta();
+        if let Control::Carried(carried) = &mut backup_meta.control {
+            *carried = carried.with_record_time_of(payload);
+        }
         let is_valid = match backup_meta.control {
             _ if backup_meta.kind == RecordKind::Data => backup_meta.batch.check_stored(payload).is_ok(),
             Control::Import(Import::SnapshotChunk { .. }) => payload.len() <= Import::CHUNK_BYTES,

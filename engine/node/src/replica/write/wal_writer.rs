@@ -197,10 +197,11 @@ impl WalWriter {
         payload: &Bytes,
         in_place: bool,
     ) {
-        let header = RecordHeader {
+        let mut header = RecordHeader {
             payload_len: u32::try_from(payload.len()).expect("oversized payloads were rejected"),
             ..log.header(meta)
         };
+        header.set_record_time(payload);
         let mut append = || match in_place {
             true => log.wal.append_entry_in_place(ticket, &header, payload),
             false => log.wal.append_entry(ticket, &header, payload),

@@ -288,5 +288,6 @@ fn to_summary_span(span: &LookupSpan, base: Lsn) -> SummarySpan {
         record_bytes: if span.is_contiguous { span.bytes } else { span.record_bytes / 64 * 64 },
         is_contiguous: span.is_contiguous,
         before: span.before,
+        record_time: span.record_time,
     }
 }

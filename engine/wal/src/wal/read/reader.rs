@@ -16,7 +16,7 @@ use crate::batch::frozen::{BatchExtent, OffsetBuffers};
 use crate::error::{FOREIGN_FILE, ReadError};
 use crate::event::RecordRange;
 use crate::index::seek::Seek;
-use crate::index::span::{EntryLocation, LookupSpan};
+use crate::index::span::{EntryLocation, LookupSpan, skip_older_spans};
 use crate::index::summary_cache::{Block, SummaryCache};
 use crate::scan::segment_scan::SegmentScan;
 use crate::segment::name;
@@ -154,7 +154,7 @@ impl WalReader {
         first: Index,
     ) -> Result<Index, Index> {
         let Some(log) = shared.partitions.get(partition) else { return Err(first) };
-        let mut first = first.max(log.search_start(seek));
+        let mut first = log.skip_older(first.max(log.search_start(seek)), seek.min_record_time());
         while let Some(EntryLocation::Span(span_index)) = log.find(first)
             && let Some(span) = log.span(span_index)
             && let Some(range) = self.cached(shared, partition, first, span.last(), usize::MAX)
@@ -163,7 +163,7 @@ impl WalReader {
             if let Some((found, ..)) = records.find(|(header, ..)| !seek.skips(header)) {
                 return Ok(found.index);
             }
-            first = range.last.next();
+            first = log.skip_older(range.last.next(), seek.min_record_time());
         }
         Err(first)
     }
@@ -254,9 +254,13 @@ impl WalReader {
         };
         job.last = job.last.min(cx.shared.last_readable(log));
         if let Some(seek) = job.seek {
-            let (Ok(first) | Err(first)) = self.search(cx.shared, job.partition, seek, job.first);
-            job.first = first;
-            if let Some(range) = self.cached(cx.shared, job.partition, first, job.last, job.bytes_max) {
+            loop {
+                let (Ok(first) | Err(first)) = self.search(cx.shared, job.partition, seek, job.first);
+                job.first = first;
+                let Some(next) = self.search_summary(cx.shared, &mut job, seek) else { break };
+                job.first = next;
+            }
+            if let Some(range) = self.cached(cx.shared, job.partition, job.first, job.last, job.bytes_max) {
                 return cx.deliver(&job, Ok(range));
             }
         }
@@ -297,32 +301,40 @@ impl WalReader {
         }
     }
 
+    /// Raises the lower bound of a search that has reached an old segment, as far as the segment's summary is in memory.
+    /// If the summary rules out the entries at that bound, returns the entry at which the search must begin again.
+    fn search_summary(&mut self, shared: &SharedState, job: &mut ReadJob, seek: Seek) -> Option<Index> {
+        let EntryLocation::Segment { segment, last } =
+            shared.partitions.get(job.partition)?.find(job.first)?
+        else {
+            return None;
+        };
+        let summary = shared.files.get(segment)?.summary.as_deref();
+        // A summary may list later entries that have since been truncated, and whose offsets were assigned again.
+        let live_last = last.min(job.last);
+        let starts = summary.unwrap_or_default().iter().map(|chunk| chunk.first);
+        let starts = Vec::from_iter(starts.filter(|s| s.partition == job.partition && s.index <= live_last));
+        job.first =
+            job.first.max(seek.floor(starts.len(), |slot| starts.get(slot).map(|s| (s.index, s.before))));
+        let spans = self.summary_spans(summary, segment, job.partition, job.first).ok()?;
+        let live_span_count = spans.partition_point(|s| s.first <= live_last);
+        job.first =
+            job.first.max(seek.floor(live_span_count, |slot| spans.get(slot).map(|s| (s.first, s.before))));
+        let remaining_spans = spans.iter().skip(spans.partition_point(|s| s.last() < job.first));
+        let next = skip_older_spans(remaining_spans, job.first, seek.min_record_time());
+        (next > job.first).then(|| next.min(last.next()))
+    }
+
     /// Plans a read of entries up to `last` in the old segment at `base`.
     fn plan_summarized(&mut self, cx: &mut ReadContext<'_>, mut job: ReadJob, base: Lsn, last: Index) {
         let Some(file) = cx.shared.files.get(base) else {
             return cx.deliver(&job, Err(ReadError::Closed));
         };
         let end = file.end;
-        // A summary may list later entries that have since been truncated, and whose offsets were assigned again.
-        let live_last = last.min(job.last);
-        if let Some(seek) = job.seek {
-            let starts = file.summary.iter().flatten().map(|chunk| chunk.first);
-            let partition_starts: Vec<_> =
-                starts.filter(|s| s.partition == job.partition && s.index <= live_last).collect();
-            job.first = job.first.max(seek.floor(partition_starts.len(), |chunk_index| {
-                partition_starts.get(chunk_index).map(|s| (s.index, s.before))
-            }));
-        }
         let spans = match self.summary_spans(file.summary.as_deref(), base, job.partition, job.first) {
             Ok(spans) => spans,
             Err(chunk) => return self.read_summary_chunk(cx, job, base, chunk),
         };
-        if let Some(seek) = job.seek {
-            let live_span_count = spans.partition_point(|s| s.first <= live_last);
-            job.first = job.first.max(
-                seek.floor(live_span_count, |span_index| spans.get(span_index).map(|s| (s.first, s.before))),
-            );
-        }
         let first_needed = spans.partition_point(|s| s.last() < job.first);
         let clipped_spans =
             spans.iter().skip(first_needed).take_while(|s| s.first <= last).map(|s| s.up_to(last));

@@ -172,15 +172,21 @@ impl ModelHarness {
         self.next_read
     }
 
-    /// Returns two lookups for an entry, each with the index that it must find: one by the offset of the last of the
-    /// entry's three records, and one by its timestamp. If the previous entry has the same timestamp, the lookup by
-    /// time finds that entry.
-    pub fn seeks(&self, partition: u64, index: u64) -> [(Seek, u64); 2] {
+    /// Returns three lookups for an entry, each with the index that it must find: one by the offset of the last of the
+    /// entry's three records, one by its timestamp, and one by the timestamp of its records. If the previous entry has
+    /// the same timestamp, the lookups by time find that entry.
+    pub fn seeks(&self, partition: u64, index: u64) -> [(Seek, u64); 3] {
         let state = &self.model[&partition];
         let (offset, time) = offset_and_time(state.position(index));
         let shares_time =
             index > state.low_water.max(1) && offset_and_time(state.position(index - 1)).1 == time;
-        [(Seek::Offset(Offset(offset.0 + 2)), index), (Seek::Time(time), index - u64::from(shares_time))]
+        let first_at_time = index - u64::from(shares_time);
+        let by_record_time = Seek::RecordTime { from: Offset::ZERO, min: tidelog_types::RecordMs(time.0) };
+        [
+            (Seek::Offset(Offset(offset.0 + 2)), index),
+            (Seek::Time(time), first_at_time),
+            (by_record_time, first_at_time),
+        ]
     }
 
     /// Finds an entry by offset and by time. Returns `false` if the node went down meanwhile.

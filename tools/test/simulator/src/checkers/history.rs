@@ -568,6 +568,7 @@ impl HistoryChecker {
                 first_offset <= bounds.start
                     || self.check_log_start(partition, first_offset.0, commits).is_ok()
             }
+            Start::RecordTime { .. } => unreachable!("only a Kafka gateway reads like this"),
             Start::End => first_offset.0 >= commits.end_at(partition, min_index),
             Start::Time(time) => {
                 let skips_matching_record = first_offset > bounds.start

@@ -300,6 +300,44 @@ impl TopicChecker {
         Ok(self.claim(partition, Claim::End(end), Self::FETCHES, "an end offset"))
     }
 
+    /// Checks the offset and timestamp that a lookup has found for the first record from `min_ms` on, or without `min_ms`
+    /// for the first record with the highest timestamp. It may miss only records that are no longer in the log.
+    pub(crate) fn check_lookup(
+        &mut self,
+        partition: TopicPartition,
+        min_ms: Option<i64>,
+        found: Option<(u64, i64)>,
+        oldest: LogView,
+    ) -> Result<Option<()>, Violation> {
+        let context = || format!("a lookup of the timestamp {min_ms:?} that finds {found:?}");
+        if let Some((offset, timestamp_ms)) = found {
+            if self.claim(partition, Claim::End(offset + 1), Self::FETCHES, &context()).is_none() {
+                return Ok(None);
+            }
+            let log = &self.logs[&partition];
+            let record = KafkaRecord { timestamp_ms, ..KafkaRecord::of(log.records[offset as usize].label) };
+            log.check_returned(offset, &record, oldest, &context)?;
+            ensure(Self::FETCHES, offset >= oldest.start && Some(timestamp_ms) >= min_ms, || {
+                format!("{} returns a record that is trimmed or too old: {oldest:?}", context())
+            })?;
+            self.events.push(event::FOUND_BY_TIME);
+        }
+        let log = &self.logs[&partition];
+        let is_better = |offset: u64| {
+            let timestamp_ms = KafkaRecord::of(log.records[offset as usize].label).timestamp_ms;
+            match min_ms {
+                Some(min_ms) => timestamp_ms >= min_ms && found.is_none_or(|found| offset < found.0),
+                None => found.is_none_or(|found| (timestamp_ms, found.0) > (found.1, offset)),
+            }
+        };
+        let is_missed =
+            |offset: &u64| is_better(*offset) && log.check_skipped(*offset, &String::new).is_err();
+        Ok(match (log.start..oldest.end).rfind(is_missed) {
+            Some(missed) => self.claim(partition, Claim::Start(missed + 1), Self::FETCHES, &context()),
+            None => Some(()),
+        })
+    }
+
     /// Checks that an offset is out of range.
     pub(crate) fn check_out_of_range(&mut self, partition: TopicPartition, offset: u64) {
         self.claim(partition, Claim::OutOfRange(offset), Self::FETCHES, "OFFSET_OUT_OF_RANGE");

@@ -10,6 +10,8 @@ use tidelog_kafka::wire::{Code, Topic};
 /// The timestamps with which ListOffsets asks for the bounds of a partition.
 const EARLIEST: i64 = -2;
 const LATEST: i64 = -1;
+/// The timestamp with which it asks for the record with the highest timestamp.
+const HIGHEST: i64 = -3;
 const PAUSE_MS: (u64, u64) = (0, 150);
 
 pub(super) struct Consumer<'a> {
@@ -34,7 +36,7 @@ struct Link<'a> {
     session: (i32, i32),
 }
 
-/// Consumes for ever, and now and then seeks to the start or to the end.
+/// Consumes for ever, and now and then seeks to the start, to the end or to a timestamp.
 pub(super) async fn run(host: Rc<Host>, partition: TopicPartition) {
     host.await_topics().await;
     let mut consumer = Consumer::new(&host, partition, None);
@@ -49,6 +51,9 @@ pub(super) async fn run(host: Rc<Host>, partition: TopicPartition) {
             }
             1 | 2 => consumer.position = None,
             3 | 4 => _ = consumer.seek(LATEST).await,
+            5 => _ = consumer.seek(HIGHEST).await,
+            // Timestamps are spread evenly below 2^40, so between all records and none are this new.
+            6 | 7 => _ = consumer.seek((1 << 40) - (1 << host.between((28, 40)))).await,
             _ => _ = consumer.poll(host.pick(&[0, 100, 500])).await,
         }
     }
@@ -91,7 +96,7 @@ impl<'a> Consumer<'a> {
         Link { connection: host.connect(broker), oldest_view, session: (0, host.pick(&[-1, 0])) }
     }
 
-    /// Moves to the start or to the end of the partition.
+    /// Moves to the offset that ListOffsets returns for `timestamp`, if there is one.
     async fn seek(&mut self, timestamp: i64) -> Option<()> {
         let host = self.host;
         let mut link = self.take_link().await;
@@ -105,9 +110,17 @@ impl<'a> Consumer<'a> {
         let topics = &mut *host.topics.borrow_mut();
         host.checked(match timestamp {
             EARLIEST => topics.check_start(self.partition, offset, oldest_view),
-            _ => topics.check_end(self.partition, offset, oldest_view),
+            LATEST => topics.check_end(self.partition, offset, oldest_view),
+            _ => {
+                let min_ms = (timestamp != HIGHEST).then_some(timestamp);
+                let found = (found.offset >= 0).then_some((offset, found.timestamp));
+                topics.check_lookup(self.partition, min_ms, found, oldest_view)
+            }
         })??;
-        (self.position, self.link) = (Some(offset), Some(link));
+        self.link = Some(link);
+        if found.offset >= 0 {
+            self.position = Some(offset);
+        }
         Some(())
     }
 

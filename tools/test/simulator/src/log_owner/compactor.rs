@@ -36,7 +36,13 @@ async fn run_cycle(owner: &OwnerState, partition: &Partition) -> Result<bool, Er
         Some(open) => {
             let cycle = Cycle { number: open.number, end: Offset(open.end), ..Cycle::default() };
             let offsets = Offsets::new(Offset(open.covered_end), 0);
-            let last = Carried { offsets, cycle, newest: ReplicatedMs(open.newest_ms), batch_bytes: 0 };
+            let last = Carried {
+                offsets,
+                cycle,
+                newest: ReplicatedMs(open.newest_ms),
+                batch_bytes: 0,
+                record_time: Default::default(),
+            };
             SetBuilder::after(last, recovery_epoch, |_, _| None)
         }
         None => {

@@ -65,6 +65,7 @@ impl EntryRun {
                 (last.span.count, last.after) = (last.span.count + self.span.count, self.after);
                 last.span.bytes += self.span.bytes;
                 last.span.record_bytes = last.span.bytes;
+                last.span.record_time = last.span.record_time.max(self.span.record_time);
             }
             _ => runs.push(self),
         }
@@ -225,6 +226,7 @@ impl SortedOutput {
                 record_bytes: len,
                 is_contiguous: true,
                 before,
+                record_time: header.record_time(),
             };
             EntryRun { partition: header.partition, source, span, after: Boundary::after(header) }
                 .append_to(&mut range.buffered_runs);
@@ -385,6 +387,7 @@ fn copied_runs(written_runs: &[EntryRun]) -> Vec<(PartitionId, CopiedRange)> {
                 bytes,
                 before,
                 after,
+                record_time: runs.iter().map(|run| run.span.record_time).max().unwrap_or_default(),
             },
         )
     });
