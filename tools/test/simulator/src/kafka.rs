@@ -180,8 +180,7 @@ impl KafkaClients {
         let Testbed { world, profile, .. } = &*testbed;
         let mut random = switches.random("kafka");
         let mut plans = vec![TopicPlan::draw_plain(profile, &mut random)];
-        // A small disk has no room for a cycle.
-        if profile.disk_bytes.is_none() && switches.is_on("kafka-compaction", 60) {
+        if switches.is_on("kafka-compaction", 60) {
             plans.push(TopicPlan::draw_compacted(&mut switches.random("kafka-compaction")));
         }
         let groups = if switches.is_on("kafka-groups", 60) { vec!["billing", "audit"] } else { Vec::new() };

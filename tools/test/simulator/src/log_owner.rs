@@ -144,8 +144,8 @@ impl LogOwner {
                 owner.spawn_loop((10, 150), actions::random_action);
                 owner.spawn_loop((20, 400), writer::write);
                 owner.spawn_loop((20, 400), reader::follow);
-                // A partition with a state machine is never compacted, and small disks have no space for rounds.
-                if !profile.state_machines && profile.disk_bytes.is_none() {
+                // A partition with a state machine is never compacted.
+                if !profile.state_machines {
                     owner.spawn_loop((100, 1_000), compactor::compact);
                 }
             }
