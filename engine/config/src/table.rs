@@ -521,6 +521,10 @@ configuration! {
         /// Time for which a new consumer group waits for another member before it rebalances.
         rebalance_delay: Duration = Node, Time(ms(0), TEN_YEARS), Literal("3s");
 
+        /// Time without a heartbeat after which a consumer with `group.protocol=consumer` loses its partitions. Such a
+        /// consumer sends 15 heartbeats in this time. A consumer with the classic protocol chooses its own timeout.
+        session_timeout: Duration = Node, Time(ms(1000), ms(1_800_000)), Literal("45s");
+
         /// Time after which the committed offsets of a consumer group expire, if the group has had no members and no
         /// commits.
         offsets_retention: Duration = Node, Time(ms(1000), TEN_YEARS), Literal("168h");

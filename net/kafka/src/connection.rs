@@ -245,6 +245,12 @@ impl Frame<'_> {
             }
             m::heartbeat::KEY => call!(groups::heartbeat),
             m::leave_group::KEY => call!(groups::leave, version),
+            m::consumer_group_heartbeat::KEY => {
+                let request = self.decode().await?;
+                let heartbeat = groups::consumers::heartbeat(client, request, version, &self.client_id);
+                self.encode_description(&Box::pin(heartbeat).await)
+            }
+            m::consumer_group_describe::KEY => describe!(groups::consumers::describe),
             m::describe_groups::KEY => describe!(groups::describe),
             m::list_groups::KEY => describe!(groups::list),
             m::delete_groups::KEY => call!(groups::delete),

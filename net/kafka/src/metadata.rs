@@ -197,7 +197,7 @@ fn partition_metadata(layout: &Layout<'_>, map: &PartitionMap, log: &LogInfo) ->
             code,
             index,
             leader,
-            leader_epoch: -1,
+            leader_epoch: layout.leader_epoch(id, leader),
             replicas,
             in_sync: broker_ids(true),
             offline: broker_ids(false),

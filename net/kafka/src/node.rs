@@ -133,6 +133,12 @@ impl LocalNode {
         leadership.leader.filter(|leader| *leader != self.id || is_leader(&leadership))
     }
 
+    /// Returns the generation in which `leader` leads a partition, if the local replica knows that.
+    pub(crate) fn generation_of(&self, partition: PartitionId, leader: NodeId) -> Option<Generation> {
+        let leadership = self.leadership(&self.handles.replica(partition))?;
+        (leadership.leader == Some(leader)).then_some(leadership.generation)
+    }
+
     /// Returns the shards on which a replica was a leader in the shard's last tick.
     pub(crate) fn leading_shards(&self, map: &PartitionMap) -> ShardSet {
         let local_partitions = map.entries().filter(|(_, entry)| entry.members.contains(self.id));

@@ -11,6 +11,7 @@ from consumers import waiting_consumers
 from faults import cuts, hang, levels, mix, restarts, selftest, shards, stops, upgrade
 from fleet import brakes, hosts
 from gray import gray
+from groups import consumer_protocol
 from handshakes import connections
 from kafka import clients, kafka, kcat, pipelines, python_example
 from logins import logins
@@ -25,5 +26,5 @@ from together import together
 from trust import trust
 
 WITH_TLS = [selftest, mix, cuts, stops, restarts, upgrade, hang, gray, levels, shards, replace, tails, members, backup, connections]
-WITH_CONTROL = [migration, logins, compaction, compacted_gaps, streams_restore, old_timestamps]
+WITH_CONTROL = [migration, logins, compaction, compacted_gaps, streams_restore, old_timestamps, consumer_protocol]
 rig.main(__doc__, [*WITH_TLS, proxy, remote_wal, pruning, backup_reads, monitoring, storage, hosts, brakes, trust, kafka, kcat, python_example, clients, pipelines, suite, *WITH_CONTROL, waiting_consumers, together], WITH_TLS)

@@ -23,14 +23,14 @@ def output(*command):
 # Each suite yields its tests: a name, a command, and a pattern in the output of a test that was not skipped.
 
 
-def librdkafka(root):
+def librdkafka(root, protocol='classic'):
     """Tests that need no broker are left out, and so are those of share groups. Each part of the large test 0081 runs alone."""
     tests, tool = JUDGES / 'librdkafka/tests', Path(root, 'bin/kafka-topics.sh')
     tool.parent.mkdir()
     tool.write_text(f'#!/bin/sh\nexec {shlex.join(apache.java("org.apache.kafka.tools.TopicCommand"))} "$@"\n')
     tool.chmod(0o755)
     settings = apache.properties(f'{root}/test.conf', {'bootstrap.servers': BROKERS})
-    os.environ.update(RDKAFKA_TEST_CONF=settings, KAFKA_PATH=root, BROKERS=BROKERS, CI='true', TEST_KAFKA_VERSION='4.4.0')
+    os.environ.update(RDKAFKA_TEST_CONF=settings, KAFKA_PATH=root, BROKERS=BROKERS, CI='true', TEST_CONSUMER_GROUP_PROTOCOL=protocol, TEST_KAFKA_VERSION='4.4.0')
     listed = re.findall(r'_TEST\(\s*(0\d+)(\w+,[^,)]*)', (tests / 'test.c').read_text())
     parts = sorted({*re.findall(r'do_test_([A-Z]\w+)\(', (tests / '0081-admin.c').read_text())})
     for number in reversed(sorted({number for number, rest in listed if not re.search('LOCAL|_mock|share_', rest)})):  # the longest first
@@ -39,14 +39,19 @@ def librdkafka(root):
             yield f'{number} {part}'.strip(), command, rf'do_test_{part}:.*PASS' if part else rf'= Test {number}\w+ PASSED'
 
 
+def librdkafka_consumer(root):
+    """The same tests, with `group.protocol=consumer`."""
+    return ((f'{name} consumer', *rest) for name, *rest in librdkafka(root, 'consumer'))
+
+
 def franz_go(_):
-    """Only tests that use the suite's brokers run, except those of share groups. `TestGroupETL` must pass its classic cases."""
+    """Only tests that use the suite's brokers run, except those of share groups. `TestGroupETL` must pass its cases for both group protocols."""
     os.environ.update(KGO_SEEDS=BROKERS, KGO_TEST_RF='3', KGO_TEST_RECORDS='5000')
     source = Path(output('go', '-C', JUDGES / 'franz-go', 'list', '-f', '{{.Dir}}', 'github.com/twmb/franz-go/pkg/kgo').strip())
     text = ''.join(file.read_text() for file in sorted(source.glob('*_test.go')))
     for name, body in re.findall(r'^func (Test\w+)\(t (.*?)^}', text, re.M | re.S):
         if 'Share' not in name and re.search(r'tmpTopic|newTestClient|tmpGroup|adm\(\)', body):
-            cases = ('/range', '/cooperative-sticky', '/cooperative-sticky/static') if name == 'TestGroupETL' else ['']
+            cases = ('/range', '/cooperative-sticky', '/cooperative-sticky/static', '/range/848', '/sticky/848', '/sticky/848/static') if name == 'TestGroupETL' else ['']
             yield name, (JUDGES / 'franz-go/suite', '-test.v', '-test.run', f'^{name}$'), '(?s)^' + ''.join(f'(?=.*--- PASS: {name}{it} )' for it in cases)
 
 
@@ -73,14 +78,14 @@ async def start_apache(root, settings):
     return processes
 
 
-async def suite(rig, name: Literal['librdkafka', 'franz-go', 'rskafka'] = 'librdkafka', only='', parallel=10, seconds=1200):
+async def suite(rig, name: Literal['librdkafka', 'librdkafka-consumer', 'franz-go', 'rskafka'] = 'librdkafka', only='', parallel=10, seconds=1200):
     """Each client test that passes against Apache Kafka must pass here, unless docs/reference/kafka-compatibility.md lists it as a known limitation.
 
     `only` is a pattern of names. Apache Kafka's results are cached next to the suite, in apache.json. It fails some tests on a busy host:
     delete their lines there to repeat them."""
     os.environ['LD_LIBRARY_PATH'] = str(JUDGES / 'librdkafka/installed/lib')
     tests = {test: rest for test, *rest in globals()[name.replace('-', '_')](rig.root) if re.search(only, test)}
-    partitions, creates, delay_ms = (4, 'true', 3000) if name == 'librdkafka' else (1, 'false', 0)
+    partitions, creates, delay_ms = (4, 'true', 3000) if name.startswith('librdkafka') else (1, 'false', 0)
 
     async def results(system, names):
         semaphore = asyncio.Semaphore(parallel)
@@ -96,7 +101,7 @@ async def suite(rig, name: Literal['librdkafka', 'franz-go', 'rskafka'] = 'librd
 
         return dict(await asyncio.gather(*map(passes, names)))
 
-    cache_path = JUDGES / name / 'apache.json'
+    cache_path = JUDGES / name.removesuffix('-consumer') / 'apache.json'
     kafka_results = json.loads(cache_path.read_text()) if cache_path.exists() else {}
     if missing := [test for test in tests if test not in kafka_results]:
         settings = {'num.partitions': partitions, 'auto.create.topics.enable': creates, 'group.initial.rebalance.delay.ms': delay_ms}

@@ -277,6 +277,16 @@ impl Layout<'_> {
         self.brokers.get(&self.answers.leader(partition, local_leader)?)
     }
 
+    /// Returns the leader epoch with which a client can discard older metadata. It is the generation of `leader`, or -1
+    /// if this node only guesses that leader, or if the generation does not fit, as after a recovery or a restore.
+    pub(crate) fn leader_epoch(&self, partition: PartitionId, leader: i32) -> i32 {
+        let has_replica =
+            self.map.entry(partition).is_some_and(|entry| entry.members.contains(self.local_node.id));
+        let leader = u64::try_from(leader).ok().filter(|_| has_replica).map(NodeId);
+        let generation = leader.and_then(|leader| self.local_node.generation_of(partition, leader));
+        generation.and_then(|generation| generation.0.try_into().ok()).unwrap_or(-1)
+    }
+
     /// Returns the ID of the broker to which admin clients should send their requests. Any broker that serves would do,
     /// and the leader of the core is the one that is certain to have the latest metadata.
     pub(crate) fn controller(&self) -> i32 {

@@ -7,7 +7,12 @@
 //! A membership that cannot be stored stays in effect as *unsaved*. It is written before the group's next offset, so the
 //! log never has a commit without the generation that made it. If the coordinator changes first, the members that the
 //! next one does not know simply join again.
+//!
+//! The members that use the consumer group protocol are in [`Consumers`]. A group is never converted: while it has classic
+//! members, they own all partitions. The others give theirs up, and the classic rebalance waits for that. A rolling
+//! change of the protocol therefore completes in both directions.
 
+use super::consumers::{Consumers, Heartbeat, JOIN_EPOCH, Progress, Surroundings, Topics};
 use super::memory::{Room, Usage};
 use super::records::{
     Commit, GroupRecord, Membership, StoredGroup, StoredMember, TopicPartition, Undo, commit_bytes,
@@ -31,6 +36,10 @@ const GROUP_BYTES: usize = 1024;
 pub(super) const NO_ROOM: Code = Code::COORDINATOR_NOT_AVAILABLE;
 /// The end of a *provisional* member ID, which a static member gets while the log cannot be written.
 const PROVISIONAL_SUFFIX: &str = "-provisional";
+/// The protocol type of consumers, as opposed to Kafka Connect's workers, for example.
+const CONSUMER: &str = "consumer";
+/// The value of [`Membership::protocol`] in a group whose last members have used the consumer group protocol.
+const CONSUMER_PROTOCOL: &str = "kip-848";
 
 /// Whether a static member may use this ID although the log has another one for its instance.
 pub(crate) fn is_provisional(member_id: &str) -> bool {
@@ -117,10 +126,13 @@ pub(crate) struct Group {
     members: BTreeMap<String, Member>,
     /// The member IDs that were handed out but have not joined yet, with their expiry times.
     pending_members: BTreeMap<String, Monotonic>,
+    pub(crate) consumers: Consumers,
 }
 
 impl Group {
-    pub(super) fn new(stored: StoredGroup, now: Monotonic) -> Group {
+    pub(super) fn new(mut stored: StoredGroup, now: Monotonic) -> Group {
+        let epoch = stored.consumer_epoch.max(stored.membership.generation);
+        let consumers = Consumers::new(std::mem::take(&mut stored.consumers), epoch, now);
         let mut current = stored.membership.clone();
         let members = std::mem::take(&mut current.members).into_iter().map(|(id, info)| {
             (id, Member { info, last_heartbeat: now, is_unconfirmed: true, ..Default::default() })
@@ -133,11 +145,18 @@ impl Group {
             current,
             members: members.collect(),
             pending_members: BTreeMap::new(),
+            consumers,
         }
     }
 
     pub(crate) fn is_empty(&self) -> bool {
+        self.members.is_empty() && self.consumers.is_empty()
+    }
+
+    /// Whether the group's type is `consumer`, and not `classic`.
+    pub(crate) fn uses_consumer_protocol(&self) -> bool {
         self.members.is_empty()
+            && (!self.consumers.is_empty() || self.current.protocol == CONSUMER_PROTOCOL && !self.is_dead())
     }
 
     /// Whether the group has no members, and nobody is about to join it.
@@ -146,7 +165,7 @@ impl Group {
     }
 
     pub(super) fn has_unsaved_membership(&self) -> bool {
-        self.has_unsaved_membership
+        self.has_unsaved_membership || self.consumers.has_unsaved()
     }
 
     /// Whether the group has no state worth retaining, which is Kafka's `Dead` state. A membership time of 0 means that
@@ -158,7 +177,7 @@ impl Group {
     pub(crate) fn state(&self) -> &'static str {
         match self.phase {
             _ if self.is_dead() => "Dead",
-            Phase::Stable if self.is_empty() => "Empty",
+            Phase::Stable if self.members.is_empty() => self.consumers.state(),
             Phase::Stable => "Stable",
             Phase::PreparingRebalance { .. } => "PreparingRebalance",
             Phase::CompletingRebalance { .. } => "CompletingRebalance",
@@ -166,12 +185,27 @@ impl Group {
     }
 
     pub(crate) fn protocol_type(&self) -> &str {
-        &self.current.protocol_type
+        if self.consumers.is_empty() { &self.current.protocol_type } else { CONSUMER }
     }
 
-    pub(crate) fn member_bytes(&self) -> usize {
+    /// The size of the classic members.
+    fn member_bytes(&self) -> usize {
         self.members.values().map(|member| member.info.bytes()).sum::<usize>()
             + PENDING_MEMBER_BYTES * self.pending_members.len()
+    }
+
+    /// An estimate of the size of the group's description.
+    pub(crate) fn description_bytes(&self) -> usize {
+        self.member_bytes() + self.consumers.bytes()
+    }
+
+    /// Returns the live records, from which the group can be rebuilt.
+    pub(super) fn records(&self) -> impl Iterator<Item = GroupRecord> {
+        self.stored.records().chain(self.consumers.records())
+    }
+
+    pub(super) fn record_count(&self) -> u64 {
+        (1 + self.stored.offsets.len() + self.consumers.records().len()) as u64
     }
 
     pub(super) fn usage(&self) -> Usage {
@@ -180,7 +214,7 @@ impl Group {
         }
         let stored_bytes = self.stored.membership.members.values().map(StoredMember::bytes).sum();
         Usage {
-            members: self.member_bytes().max(stored_bytes),
+            members: self.member_bytes().max(stored_bytes) + self.consumers.bytes(),
             offsets: GROUP_BYTES + self.stored.offset_bytes,
         }
     }
@@ -208,6 +242,7 @@ impl Group {
                 self.save_membership();
                 Undo::Offset(key.clone(), self.stored.set_offset(key.clone(), commit.clone()))
             }
+            GroupRecord::Consumer { id, .. } => Undo::Consumer(id.clone()),
             GroupRecord::Deleted => Undo::Deletion {
                 group: Box::new(std::mem::take(&mut self.stored)),
                 had_unsaved_membership: std::mem::take(&mut self.has_unsaved_membership),
@@ -224,6 +259,7 @@ impl Group {
                 (self.stored.membership.time_ms, self.has_unsaved_membership) = (0, false);
             }
             Undo::Membership { .. } => self.has_unsaved_membership = true,
+            Undo::Consumer(id) => self.consumers.mark_unsaved(id),
             Undo::Offset(key, commit) => _ = self.stored.set_offset(key, commit),
             Undo::Deletion { group, had_unsaved_membership } => {
                 // Members may have joined since the deletion. They stay, and find the old offsets.
@@ -232,7 +268,7 @@ impl Group {
                     self.stored.membership = newer_membership;
                 }
                 self.has_unsaved_membership |= had_unsaved_membership;
-                if self.is_empty() {
+                if self.members.is_empty() {
                     self.current = Membership { members: BTreeMap::new(), ..self.stored.membership.clone() };
                 }
             }
@@ -248,11 +284,12 @@ impl Group {
         }));
     }
 
-    /// Writes the membership again if it is unsaved.
+    /// Writes the membership again if it is unsaved, and likewise the members of the consumer group protocol.
     pub(super) fn save_membership(&mut self) {
         if self.has_unsaved_membership {
             self.write(GroupRecord::Membership(self.stored.membership.clone()));
         }
+        self.consumers.take_unsaved().into_iter().for_each(|record| self.write(record));
     }
 
     /// Restarts the retention period of the group and its offsets.
@@ -288,6 +325,7 @@ impl Group {
     /// Removes a group without members.
     pub(crate) fn delete(&mut self) {
         self.pending_members.clear();
+        self.consumers.take_unsaved().into_iter().for_each(|record| self.write(record));
         self.write(GroupRecord::Deleted);
     }
 
@@ -353,6 +391,8 @@ impl Group {
         // accepts.
         if generation < 0 && self.is_empty() {
             return Ok(());
+        } else if let Some(result) = self.consumers.validate_commit(id, generation) {
+            return result;
         }
         self.renew_session(cx, id, instance, generation)?;
         if let Phase::CompletingRebalance { .. } = self.phase {
@@ -387,7 +427,7 @@ impl Group {
             .protocols
             .iter()
             .any(|(name, _)| other_members().all(|(_, member)| member.info.metadata(name).is_some()));
-        let has_other_type = !self.is_empty() && protocol_type != self.current.protocol_type;
+        let has_other_type = !self.is_empty() && protocol_type != self.protocol_type();
         if !has_common_protocol || protocol_type.is_empty() || has_other_type {
             return Err(Code::INCONSISTENT_GROUP_PROTOCOL);
         }
@@ -401,7 +441,7 @@ impl Group {
         info.assignment = previous.map(|previous| previous.assignment.clone()).unwrap_or_default();
         self.check_capacity(cx, info.bytes().saturating_sub(previous.map_or(0, StoredMember::bytes)))?;
 
-        let was_empty = self.is_empty();
+        let was_empty = self.members.is_empty();
         let replaces_static_member = existing_id.as_ref().is_some_and(|existing_id| *existing_id != id);
         // A known member rejoins without a rebalance if its subscription is unchanged. The exceptions are the leader of
         // a stable group, which rejoins to request a new assignment, and a static member whose old ID may be in the
@@ -507,8 +547,8 @@ impl Group {
         let all_joined = self.pending_members.is_empty()
             && self.members.values().all(|member| member.join_waiter.is_some());
         let may_complete_early = all_joined && cx.now >= not_before;
-        let is_due = may_complete_early || cx.now >= deadline || self.is_empty();
-        if !is_due {
+        let is_due = may_complete_early || cx.now >= deadline || self.members.is_empty();
+        if !is_due || !self.members.is_empty() && self.consumers.hold_partitions() {
             return;
         }
         self.members.retain(|_, member| member.join_waiter.is_some() || member.info.instance.is_some());
@@ -516,7 +556,7 @@ impl Group {
             self.members.iter().filter(|(_, member)| member.join_waiter.is_some()).map(|(id, _)| id.clone()),
         );
         // Only static members remain, and none has joined, so there is no member that could be the leader yet.
-        if joined_ids.is_empty() && !self.is_empty() {
+        if joined_ids.is_empty() && !self.members.is_empty() {
             return;
         }
         if !joined_ids.contains(&self.current.leader) {
@@ -531,7 +571,7 @@ impl Group {
         }
         let skip_assignment = false;
         joined_ids.iter().for_each(|id| self.respond_to_join(cx, id, skip_assignment));
-        if self.is_empty() {
+        if self.members.is_empty() {
             self.phase = Phase::Stable;
             self.write_membership(cx);
         }
@@ -644,6 +684,11 @@ impl Group {
 
     /// Removes a member. An operator may identify a static member by its instance ID alone.
     pub(crate) fn leave(&mut self, cx: Context, id: &str, instance: Option<&str>) -> Result<(), Code> {
+        if self.static_member_id(instance).is_none()
+            && self.update_consumers(cx, |consumers| consumers.evict(id, instance))
+        {
+            return Ok(());
+        }
         let id = self.static_member_id(instance).filter(|_| id.is_empty()).map_or(id.into(), String::clone);
         if self.pending_members.remove(&id).is_none() {
             self.member(&id, instance)?;
@@ -657,6 +702,7 @@ impl Group {
     /// Expires sessions and rebalance phases whose deadlines have passed. A member that is waiting for a response does
     /// not expire, because it cannot send heartbeats.
     pub(crate) fn tick(&mut self, cx: Context) {
+        self.update_consumers(cx, |consumers| consumers.tick(cx.now));
         let member_count_before = self.members.len();
         let sync_timed_out =
             matches!(self.phase, Phase::CompletingRebalance { deadline } if cx.now >= deadline);
@@ -672,13 +718,59 @@ impl Group {
         self.try_complete_join(cx);
     }
 
+    /// Handles ConsumerGroupHeartbeat.
+    pub(crate) fn consumer_heartbeat(
+        &mut self,
+        cx: Context,
+        topics: &dyn Topics,
+        request: Heartbeat,
+    ) -> Result<Progress, Code> {
+        if !self.members.is_empty() && self.protocol_type() != CONSUMER {
+            return Err(Code::GROUP_ID_NOT_FOUND);
+        } else if self.is_dead() && GROUP_BYTES > cx.room.live_offsets {
+            return Err(NO_ROOM);
+        }
+        // A static member of the classic protocol does not leave when it stops, so its successor must replace it.
+        if request.epoch == JOIN_EPOCH && self.static_member_id(request.instance.as_deref()).is_some() {
+            self.leave(cx, "", request.instance.as_deref())?;
+        }
+        let has_classic_members = !self.members.is_empty();
+        let around = Surroundings { now: cx.now, topics, room: cx.room.members, has_classic_members };
+        self.update_consumers(cx, |consumers| consumers.heartbeat(around, request))
+    }
+
+    /// Calls `update`, and writes what it has changed. When the first of these members joins, the membership record
+    /// stores the group's owner and type. When the last one leaves, it begins the retention of the offsets.
+    fn update_consumers<T>(&mut self, cx: Context, update: impl FnOnce(&mut Consumers) -> T) -> T {
+        let was_empty = self.consumers.is_empty();
+        let result = update(&mut self.consumers);
+        if was_empty != self.consumers.is_empty() && self.members.is_empty() {
+            let current = &mut self.current;
+            (current.protocol_type, current.protocol) = (CONSUMER.into(), CONSUMER_PROTOCOL.into());
+            if !was_empty {
+                // No member's record is left to store the epoch, which later members must not use again.
+                current.generation = current.generation.max(self.consumers.epoch()).saturating_add(1);
+            }
+            self.write_membership(cx);
+        } else if was_empty != self.consumers.is_empty() {
+            self.renew(cx);
+        }
+        // Otherwise the table's tick tries again.
+        if cx.is_log_writable && self.consumers.has_unsaved() {
+            self.save_membership();
+        }
+        result
+    }
+
     /// Returns the topics that the members subscribe to, or `None` if the members are not consumers.
     pub(crate) fn subscriptions(&self) -> Option<Vec<String>> {
         let per_member = self
             .members
             .values()
-            .map(|member| member.info.topics().filter(|_| self.protocol_type() == "consumer"));
-        Some(per_member.collect::<Option<Vec<_>>>()?.concat())
+            .map(|member| member.info.topics().filter(|_| self.protocol_type() == CONSUMER));
+        let mut topics = per_member.collect::<Option<Vec<_>>>()?.concat();
+        topics.extend(self.consumers.members().flat_map(|member| member.subscription.topics()).cloned());
+        Some(topics)
     }
 
     pub(crate) fn describe(&self) -> describe_groups::DescribedGroup {

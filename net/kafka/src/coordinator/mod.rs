@@ -6,10 +6,13 @@
 //!
 //! The decisions are made by [`GroupTable`], which does no I/O. This module passes it the time, and appends its records.
 
+pub(crate) mod assignor;
+pub(crate) mod consumers;
 mod expiry;
 pub(crate) mod group;
 mod journal;
 mod memory;
+pub(crate) mod partition_set;
 pub(crate) mod records;
 mod replication;
 mod table;

@@ -1,11 +1,14 @@
-//! The records of the log `__consumer_offsets`. Each record replaces one piece of a group's state (its membership or
-//! one offset), so any suffix of the log that contains all live records is enough to restore the groups.
+//! The records of the log `__consumer_offsets`. Each record replaces one piece of a group's state (its membership,
+//! one member of the consumer group protocol, or one offset), so any suffix of the log that contains all live records is
+//! enough to restore the groups.
 
+use super::assignor::Assignor;
+use super::partition_set::PartitionSet;
 use crate::reads::read;
 use crate::wire::{Decoder, Topic, Wire};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use tidelog_node::errors::InvalidReason;
 use tidelog_node::{ConsistencyLevel, Partition, RequestError};
 use tidelog_protocol::Start;
@@ -31,6 +34,13 @@ pub(crate) enum GroupRecord {
     Offset(TopicPartition, Option<Commit>),
     /// The deletion of the group, with all its offsets.
     Deleted,
+    /// A member of the consumer group protocol, or its departure if it is `None`.
+    Consumer {
+        id: String,
+        member: Option<Box<StoredConsumer>>,
+        /// The highest epoch that any member of the group has had.
+        group_epoch: i32,
+    },
 }
 
 impl GroupRecord {
@@ -56,6 +66,8 @@ pub(super) enum Undo {
     },
     /// The previous commit of a partition.
     Offset(TopicPartition, Option<Commit>),
+    /// The ID of a member whose record must be written again.
+    Consumer(String),
     Deletion {
         group: Box<StoredGroup>,
         had_unsaved_membership: bool,
@@ -71,7 +83,7 @@ pub struct Commit {
     pub log: LogId,
     /// The offset of the next record to consume.
     pub offset: i64,
-    /// The leader epoch that the client sent. It is only stored and returned.
+    /// The leader epoch that the client sent. It is stored, but never returned.
     pub leader_epoch: i32,
     /// The consumer's free-form metadata.
     pub metadata: String,
@@ -156,6 +168,48 @@ impl StoredMember {
     }
 }
 
+/// A member of a group that uses the consumer group protocol (KIP-848).
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct StoredConsumer {
+    /// The `group.instance.id` of a static member.
+    pub instance: Option<String>,
+    /// The member's `client.id`.
+    pub client_id: String,
+    /// The member's IP address.
+    pub host: String,
+    pub(super) session_timeout_ms: i32,
+    pub(super) rebalance_timeout_ms: i32,
+    pub(super) subscription: Subscription,
+    pub(super) epoch: i32,
+    pub(super) previous_epoch: i32,
+    /// The epoch since which the member has released no partition.
+    pub(super) commit_epoch_min: i32,
+    /// Whether the member must join again before it consumes. A static member keeps its partitions meanwhile.
+    pub(super) is_away: bool,
+    /// The partitions that the member may consume.
+    pub(super) assigned: PartitionSet,
+    /// The partitions that the member has been told to give up, and may still be consuming.
+    pub(super) revoking: PartitionSet,
+}
+
+impl StoredConsumer {
+    /// Returns the partitions that the member may be consuming.
+    pub fn assigned(&self) -> Vec<Topic<i32>> {
+        self.assigned.by_name().chain(self.revoking.by_name()).collect()
+    }
+}
+
+/// What a member of the consumer group protocol asks for.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub(super) struct Subscription {
+    pub(super) names: BTreeSet<String>,
+    /// A regular expression, or an empty string.
+    pub(super) pattern: String,
+    /// The topics that match it and that the member's client may read, as of its last heartbeat.
+    pub(super) matches: BTreeSet<String>,
+    pub(super) assignor: Option<Assignor>,
+}
+
 /// Decodes the first field after the version in a message of the consumer protocol (a subscription or an assignment).
 fn decode_first_field<T: Wire>(message: &[u8]) -> Option<T> {
     T::read(&mut Decoder::new(Bytes::copy_from_slice(message.get(2..)?)))
@@ -166,6 +220,10 @@ fn decode_first_field<T: Wire>(message: &[u8]) -> Option<T> {
 pub struct StoredGroup {
     /// The result of the group's last rebalance.
     pub membership: Membership,
+    /// The members that use the consumer group protocol, by member ID. A coordinator takes them out when it loads.
+    pub consumers: BTreeMap<String, StoredConsumer>,
+    /// The highest epoch that any of them has had.
+    pub(super) consumer_epoch: i32,
     /// The committed offsets, by topic and partition.
     pub offsets: BTreeMap<(String, i32), Commit>,
     /// The sum of `commit_bytes` over `offsets`.
@@ -194,7 +252,7 @@ impl StoredGroup {
         self.offsets.values().map(|commit| commit.time_ms).fold(self.membership.time_ms, u64::max)
     }
 
-    /// Returns the live records, from which this state can be rebuilt.
+    /// Returns the live records, from which the membership and the offsets can be rebuilt.
     pub(super) fn records(&self) -> impl Iterator<Item = GroupRecord> {
         let offsets =
             self.offsets.iter().map(|(key, commit)| GroupRecord::Offset(key.clone(), Some(commit.clone())));
@@ -216,6 +274,11 @@ pub(super) fn replay(
         GroupRecord::Membership(membership) => group.membership = membership,
         GroupRecord::Offset(key, commit) => _ = group.set_offset(key, commit),
         GroupRecord::Deleted => return Some(()),
+        GroupRecord::Consumer { id, member, group_epoch } => {
+            group.consumers.remove(&id);
+            group.consumers.extend(member.map(|member| (id, *member)));
+            group.consumer_epoch = group_epoch;
+        }
     }
     groups.insert(name, StoredGroup { recovery_epoch, ..group });
     Some(())

@@ -148,7 +148,7 @@ impl GroupTable {
                 }
                 Undo::Offset(key, _) => _ = offsets.remove(key),
                 Undo::Deletion { group, .. } => offsets = select(group),
-                Undo::Membership { .. } => {}
+                Undo::Membership { .. } | Undo::Consumer(_) => {}
             }
         }
         offsets
@@ -197,11 +197,11 @@ impl GroupTable {
             self.next_eviction_at = now.after(EVICTION_INTERVAL);
             self.memory.take_short_owners().into_iter().for_each(|owner| self.evict(now, owner));
         }
-        let live_records = self.groups.values().map(|group| 1 + group.stored.offsets.len() as u64).sum();
+        let live_records = self.groups.values().map(Group::record_count).sum();
         if self.journal.is_rewrite_due(now, live_records) {
             let groups = self.groups.iter();
             self.journal.rewrite(
-                groups.flat_map(|(name, group)| group.stored.records().map(move |record| (&**name, record))),
+                groups.flat_map(|(name, group)| group.records().map(move |record| (&**name, record))),
             );
         }
     }

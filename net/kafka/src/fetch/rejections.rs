@@ -1,10 +1,10 @@
 //! [`RecentRejections`] recognises a consumer that keeps fetching a partition from a broker that does not lead it. It
 //! does no I/O and reads no clock.
 //!
-//! The gateway reports no leader epochs, so a client cannot tell an outdated Metadata response from a current one. If
-//! two responses name different leaders within milliseconds, librdkafka can stay on the wrong broker, which it then
-//! takes for a preferred read replica. `NOT_LEADER` does not move it, because it already knows the right leader, but a
-//! redirect to that leader does.
+//! A broker reports no leader epoch for a partition that it has no replica of, or that was recovered or restored. A
+//! client then cannot tell an outdated Metadata response from a current one. If two responses name different leaders
+//! within milliseconds, librdkafka can stay on the wrong broker, which it then takes for a preferred read replica.
+//! `NOT_LEADER` does not move it, because it already knows the right leader, but a redirect to that leader does.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

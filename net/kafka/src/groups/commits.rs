@@ -94,9 +94,11 @@ pub(crate) async fn fetch(client: &Client<'_>, request: offset_fetch::Request) -
             let commit = commits
                 .get_mut(&key)
                 .filter(|_| code == Code::NONE)
-                .map(|commit| (commit.offset, commit.leader_epoch, std::mem::take(&mut commit.metadata)));
+                .map(|commit| (commit.offset, std::mem::take(&mut commit.metadata)));
             // An offset of -1 means that none is committed.
-            let (offset, leader_epoch, metadata) = commit.unwrap_or((-1, -1, String::new()));
+            let (offset, metadata) = commit.unwrap_or((-1, String::new()));
+            // The stored epoch may be from another cluster. A Java consumer would wait until Metadata has reached it.
+            let leader_epoch = -1;
             offset_fetch::CommittedOffset { index, offset, leader_epoch, metadata, code }
         })
     });

@@ -1,7 +1,8 @@
 //! Consumer groups: the APIs for finding a coordinator and for group membership. [`commits`] has the APIs for committed
-//! offsets.
+//! offsets, and [`consumers`] those of the consumer group protocol.
 
 pub(crate) mod commits;
+pub(crate) mod consumers;
 
 use crate::client::{Client, DESCRIBE_GROUP, Reservation, WRITE_GROUP};
 use crate::coordinator::group::{Context, Group, JoinRequest, is_provisional};
@@ -28,8 +29,6 @@ const OPERATIONS: &[(i32, &[PermissionKind])] =
     &[(1 << 3 | 1 << 6 | 1 << 11, WRITE_GROUP), (1 << 8 | 1 << 10, DESCRIBE_GROUP)];
 /// Kafka's default range of session timeouts.
 const SESSION_TIMEOUT_RANGE_MS: std::ops::RangeInclusive<i32> = 6_000..=1_800_000;
-/// Kafka's name for the only type of group that the gateway has, as opposed to the `consumer` groups of KIP-848.
-const GROUP_TYPE: &str = "classic";
 const NAME_BYTES_MAX: usize = 512;
 const PROTOCOLS_MAX: usize = 16;
 /// The maximum number of members that one LeaveGroup request removes, because each costs a scan of the group.
@@ -317,16 +316,17 @@ pub(crate) async fn leave(
     }
 }
 
-/// Handles DescribeGroups. Once the response is large, the remaining groups get a retriable error, so that the client
-/// asks for them again.
-pub(crate) async fn describe(
+/// Describes each of the groups once. When the descriptions are large, the remaining groups get a retriable error, so
+/// that the client asks for them again.
+async fn describe_each<'r, T>(
     client: &Client<'_>,
-    request: describe_groups::Request,
-) -> describe_groups::Response {
+    names: &'r [String],
+    describe: impl Fn(&Group) -> Result<T, Code>,
+) -> Vec<(&'r String, Result<T, Code>)> {
     // All waits come first, because the descriptions are not charged yet.
     let mut handles = Vec::new();
     let mut seen = BTreeSet::new();
-    for name in request.groups.iter().filter(|name| seen.insert(*name)) {
+    for name in names.iter().filter(|name| seen.insert(*name)) {
         handles.push((name, GroupHandle::open(client, name, DESCRIBE_GROUP).await));
     }
     let mut groups = Vec::new();
@@ -336,38 +336,44 @@ pub(crate) async fn describe(
             if free_bytes == 0 {
                 return Err(Code::COORDINATOR_LOADING);
             }
-            free_bytes = free_bytes.saturating_sub(group.member_bytes());
-            Ok(group.describe())
+            free_bytes = free_bytes.saturating_sub(group.description_bytes());
+            describe(group)
         };
-        let result = handle.and_then(|handle| handle.with_group(describe));
+        groups.push((name, handle.and_then(|handle| handle.with_group(describe))));
+    }
+    groups
+}
+
+/// Handles DescribeGroups. As in Kafka, it reports a group of the consumer group protocol as `Dead`.
+pub(crate) async fn describe(
+    client: &Client<'_>,
+    request: describe_groups::Request,
+) -> describe_groups::Response {
+    let describe = |group: &Group| match group.uses_consumer_protocol() {
+        true => Ok(describe_groups::DescribedGroup { state: "Dead".into(), ..Default::default() }),
+        false => Ok(group.describe()),
+    };
+    let groups = describe_each(client, &request.groups, describe).await.into_iter().map(|(name, result)| {
         let described =
             result.unwrap_or_else(|code| describe_groups::DescribedGroup { code, ..Default::default() });
-        groups.push(describe_groups::DescribedGroup {
-            group: name.clone(),
-            authorized_operations: client.authorized_operations(
-                request.include_authorized_operations,
-                OPERATIONS,
-                Some(name),
-            ),
-            ..described
-        });
-    }
-    describe_groups::Response { groups, throttle_ms: 0 }
+        let authorized_operations =
+            client.authorized_operations(request.include_authorized_operations, OPERATIONS, Some(name));
+        describe_groups::DescribedGroup { group: name.clone(), authorized_operations, ..described }
+    });
+    describe_groups::Response { groups: groups.collect(), throttle_ms: 0 }
 }
 
 pub(crate) async fn list(client: &Client<'_>, request: list_groups::Request) -> list_groups::Response {
     let mut response = list_groups::Response::default();
     let states = BTreeSet::from_iter(request.states.iter().map(|state| state.to_lowercase()));
-    if !request.types.is_empty() && !request.types.iter().any(|it| it.eq_ignore_ascii_case(GROUP_TYPE)) {
-        return response;
-    }
+    let types = BTreeSet::from_iter(request.types.iter().map(|group_type| group_type.to_lowercase()));
     for index in 0..PARTITIONS {
         let add = |name: &str, group: &Group| {
             response.groups.push(list_groups::ListedGroup {
                 group: name.into(),
                 protocol_type: group.protocol_type().into(),
                 state: group.state().into(),
-                group_type: GROUP_TYPE.into(),
+                group_type: if group.uses_consumer_protocol() { "consumer" } else { "classic" }.into(),
             })
         };
         if client
@@ -383,6 +389,7 @@ pub(crate) async fn list(client: &Client<'_>, request: list_groups::Request) -> 
     response.groups.retain(|listed_group| {
         client.has_permission(DESCRIBE_GROUP, Some(&listed_group.group))
             && (states.is_empty() || states.contains(&listed_group.state.to_lowercase()))
+            && (types.is_empty() || types.contains(&listed_group.group_type))
     });
     response
 }

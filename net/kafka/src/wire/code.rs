@@ -66,7 +66,12 @@ impl Code {
     pub const DUPLICATE_RESOURCE: Code = Code(92);
     pub const UNACCEPTABLE_CREDENTIAL: Code = Code(93);
     pub const UNKNOWN_TOPIC_ID: Code = Code(100);
+    pub const FENCED_MEMBER_EPOCH: Code = Code(110);
+    pub const UNRELEASED_INSTANCE_ID: Code = Code(111);
+    pub const UNSUPPORTED_ASSIGNOR: Code = Code(112);
+    pub const STALE_MEMBER_EPOCH: Code = Code(113);
     pub const MISMATCHED_ENDPOINT_TYPE: Code = Code(114);
+    pub const INVALID_REGULAR_EXPRESSION: Code = Code(128);
 
     pub(crate) fn with_message(self, reason: impl ToString) -> Rejection {
         Rejection { code: self, message: Some(reason.to_string()) }

@@ -220,7 +220,7 @@ messages! {
         }
     }
 
-    offset_commit = 8, versions 2..=8, flexible from 8 {
+    offset_commit = 8, versions 2..=9, flexible from 8 {
         Request {
             group: String,
             generation: i32 = -1,
@@ -872,5 +872,91 @@ messages! {
             coordinator_epoch: i32 = -1,
             transaction_start_offset: i64 = -1,
         }
+    }
+
+    consumer_group_heartbeat = 68, versions 0..=1, flexible from 0 {
+        Request {
+            group: String,
+            member: String,
+            epoch: i32,
+            instance: Option<String>,
+            rack: Option<String>,
+            rebalance_timeout_ms: i32 = -1,
+            topics: Option<Vec<String>>,
+            pattern: Option<String> [1..],
+            assignor: Option<String>,
+            owned: Option<Vec<TopicPartitions>>,
+        }
+        TopicPartitions {
+            id: u128,
+            partitions: Vec<i32>,
+        }
+        Response {
+            throttle_ms: i32,
+            code: Code,
+            message: Option<String>,
+            member: Option<String>,
+            epoch: i32,
+            interval_ms: i32,
+            assignment: Option<Assignment>,
+        }
+        Assignment {
+            topics: Vec<TopicPartitions>,
+        }
+    }
+
+    consumer_group_describe = 69, versions 0..=1, flexible from 0 {
+        Request {
+            groups: Vec<String>,
+            include_authorized_operations: bool,
+        }
+        Response {
+            throttle_ms: i32,
+            groups: Vec<DescribedGroup>,
+        }
+        DescribedGroup {
+            code: Code,
+            message: Option<String>,
+            group: String,
+            state: String,
+            epoch: i32,
+            assignment_epoch: i32,
+            assignor: String,
+            members: Vec<Member>,
+            authorized_operations: i32 = i32::MIN,
+        }
+        Member {
+            id: String,
+            instance: Option<String>,
+            rack: Option<String>,
+            epoch: i32,
+            client_id: String,
+            host: String,
+            topics: Vec<String>,
+            pattern: Option<String>,
+            assignment: Assignment,
+            target: Assignment,
+            // 1 stands for the consumer group protocol, and 0 for the classic one.
+            member_type: i8 [1..] = 1,
+        }
+        Assignment {
+            topics: Vec<TopicPartitions>,
+        }
+        TopicPartitions {
+            id: u128,
+            name: String,
+            partitions: Vec<i32>,
+        }
+    }
+}
+
+/// A nullable struct begins with a byte that is negative for null.
+impl Wire for Option<consumer_group_heartbeat::Assignment> {
+    fn read(input: &mut Decoder) -> Option<Self> {
+        if i8::read(input)? < 0 { Some(None) } else { Wire::read(input).map(Some) }
+    }
+    fn write(&self, out: &mut Encoder) {
+        if self.is_some() { 1i8 } else { -1 }.write(out);
+        self.iter().for_each(|assignment| assignment.write(out));
     }
 }

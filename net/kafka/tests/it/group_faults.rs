@@ -22,14 +22,14 @@ fn await_offset(harness: &mut Harness) -> (i32, i64) {
 }
 
 /// Makes `broker` the group's coordinator.
-fn move_coordinator(harness: &mut Harness, broker: i32) {
+pub(crate) fn move_coordinator(harness: &mut Harness, broker: i32) {
     let partition = group_partition(harness);
     harness.run(partition.transfer_leadership(Some(NodeId(broker as u64)))).unwrap();
     harness.wait(SECOND / 2);
 }
 
 /// Fills the disks of these brokers with records of `TOPIC`, until that can commit no more.
-fn fill_disks(harness: &mut Harness, brokers: &[i32]) {
+pub(crate) fn fill_disks(harness: &mut Harness, brokers: &[i32]) {
     let world = harness.cluster.world().clone();
     brokers.iter().for_each(|id| world.set_capacity(*id as u64, Some(world.disk_used(*id as u64))));
     let log = harness.log();

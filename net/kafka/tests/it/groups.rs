@@ -213,14 +213,14 @@ fn only_empty_group_allows_offset_and_group_deletion() {
 }
 
 #[test]
-fn commit_stores_leader_epoch_and_session_expires_on_time() {
+fn committed_leader_epoch_is_not_returned_and_session_expires_on_time() {
     let harness = &mut single_broker(&[]);
     let joined = harness.call(1, &join_request("", Some("pod")));
     harness.call(1, &sync_request(&joined));
     let topics = single_partition(offset_commit::Partition { leader_epoch: 2, ..Default::default() });
     harness.call(1, &offset_commit::Request { topics, ..commit_request(&joined, 0) });
     let response = harness.call(1, &offset_fetch::Request { group: "billing".into(), ..Default::default() });
-    assert_eq!(response.topics[0].partitions[0].leader_epoch, 2);
+    assert_eq!(response.topics[0].partitions[0].leader_epoch, -1);
     // Only an empty group can be deleted, so the deletion shows that the session expired after exactly its timeout.
     harness.wait(6 * SECOND);
     assert_eq!(

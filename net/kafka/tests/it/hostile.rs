@@ -53,6 +53,15 @@ fn fuzzed_requests_harm_no_client_and_leak_no_memory() {
         all_versions(join_request("a", None)),
         all_versions(sync_request(non_member)),
         all_versions(commit_request(non_member, 1)),
+        all_versions(consumer_group_heartbeat::Request {
+            group: "fuzzed".into(),
+            member: "a".into(),
+            rebalance_timeout_ms: 1,
+            topics: Some(vec![TOPIC.into()]),
+            pattern: Some("(a|[b-z]+){1,3}".into()),
+            owned: Some(Vec::new()),
+            ..Default::default()
+        }),
     ]
     .concat();
     let mut response_count = 0;

@@ -94,6 +94,36 @@ fn user_has_permissions_and_quotas_of_its_name() {
 }
 
 #[test]
+fn consumer_group_reveals_only_the_topics_that_its_client_may_see() {
+    let harness = &mut cluster(1);
+    harness.coordinator();
+    change_account(
+        harness,
+        AccountChange::Grant(vec![Grant::exact(PermissionKind::WriteResources, "billing")]),
+    );
+    let mut shop = try_login(harness, 1, SALTED_PASSWORD).unwrap();
+    let join = |member: &str, topics: &[&str], pattern: &str| consumer_group_heartbeat::Request {
+        group: "billing".into(),
+        member: member.into(),
+        rebalance_timeout_ms: 1000,
+        topics: Some(topics.iter().map(|name| name.to_string()).collect()),
+        pattern: Some(pattern.into()),
+        owned: Some(Vec::new()),
+        ..Default::default()
+    };
+    let response = harness.run(shop.call(&join("a", &["default"], ""))).unwrap();
+    assert_eq!(response.code, Code::TOPIC_AUTHORIZATION_FAILED);
+    assert_eq!(harness.run(shop.call(&join("a", &[], ".*"))).unwrap().code, Code::NONE);
+    let describe = consumer_group_describe::Request { groups: vec!["billing".into()], ..Default::default() };
+    let group = harness.run(shop.call(&describe)).unwrap().groups.remove(0);
+    assert!(group.members[0].assignment.topics.iter().map(|topic| &topic.name).eq([TOPIC]));
+    // A plaintext client may read every topic.
+    assert_eq!(harness.call(1, &join("b", &["default"], "")).code, Code::NONE);
+    let group = harness.run(shop.call(&describe)).unwrap().groups.remove(0);
+    assert_eq!((group.code, group.members.len()), (Code::TOPIC_AUTHORIZATION_FAILED, 0));
+}
+
+#[test]
 fn automatic_creation_without_permission_is_an_authorization_failure() {
     let harness = &mut cluster(1);
     change_account(harness, AccountChange::Grant(vec![Grant::exact(PermissionKind::AppendLogs, "new")]));

@@ -4,6 +4,7 @@
 mod admin;
 mod compaction;
 mod configs;
+mod consumer_groups;
 mod failover;
 mod fake_tls;
 mod fetches;

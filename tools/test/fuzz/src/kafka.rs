@@ -46,6 +46,8 @@ pub(crate) fn message(data: &[u8]) {
     check_api::<ours::list_partition_reassignments::Request, theirs::ListPartitionReassignmentsRequest>(data);
     check_api::<ours::describe_client_quotas::Request, theirs::DescribeClientQuotasRequest>(data);
     check_api::<ours::describe_producers::Request, theirs::DescribeProducersRequest>(data);
+    check_api::<ours::consumer_group_heartbeat::Request, theirs::ConsumerGroupHeartbeatRequest>(data);
+    check_api::<ours::consumer_group_describe::Request, theirs::ConsumerGroupDescribeRequest>(data);
 }
 
 /// Compares Tidelog's codec `C` with the reference codec `T`, for the request and the response in every version.

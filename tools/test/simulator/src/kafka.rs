@@ -7,6 +7,7 @@
 
 mod consumer;
 mod gateways;
+mod heartbeating_member;
 mod member;
 mod network;
 mod producer;
@@ -40,6 +41,8 @@ const PLAIN_TOPIC: &str = "events";
 /// The name under which a single log of this workload is restored.
 pub(crate) const RESTORED_TOPIC: &str = "restored-topic";
 const COMPACTED_TOPIC: &str = "table";
+/// The group that uses the classic protocol. The other one uses the consumer group protocol.
+const CLASSIC_GROUP: &str = "billing";
 /// The range of the pause before a retry.
 const BACKOFF_MS: (u64, u64) = (10, 100);
 /// The range of the time for which a client waits for a response, beyond the wait that it has asked for.
@@ -60,12 +63,14 @@ pub(crate) mod event {
     pub(super) const COMMITTED: &str = "kafka groups: offsets committed";
     pub(super) const OFFSET_FETCHED: &str = "kafka groups: committed offsets fetched";
     pub(super) const STALE_COMMIT: &str = "kafka groups: a stale commit is rejected";
+    pub(super) const GRANTED: &str = "kafka groups: a heartbeat grants a partition";
+    pub(super) const STALE_EPOCH: &str = "kafka groups: a commit for a released partition is rejected";
     pub(crate) const COMPACTED: &str = "kafka compaction: cycles";
     pub(crate) const SUPERSEDED: &str = "kafka compaction: a superseded record is skipped";
     pub(crate) const EXPIRED: &str = "kafka compaction: an expired tombstone is skipped";
 
     /// The events that every campaign must show. The other two need several rare choices in one seed.
-    pub(super) const EXPECTED: [&str; 14] = [
+    pub(super) const EXPECTED: [&str; 16] = [
         ACKNOWLEDGED,
         REJECTED,
         DEDUPLICATED,
@@ -78,6 +83,8 @@ pub(crate) mod event {
         COMMITTED,
         OFFSET_FETCHED,
         STALE_COMMIT,
+        GRANTED,
+        STALE_EPOCH,
         COMPACTED,
         SUPERSEDED,
     ];
@@ -183,7 +190,8 @@ impl KafkaClients {
         if switches.is_on("kafka-compaction", 60) {
             plans.push(TopicPlan::draw_compacted(&mut switches.random("kafka-compaction")));
         }
-        let groups = if switches.is_on("kafka-groups", 60) { vec!["billing", "audit"] } else { Vec::new() };
+        let groups =
+            if switches.is_on("kafka-groups", 60) { vec![CLASSIC_GROUP, "audit"] } else { Vec::new() };
         let io = world.boot(KAFKA_HOST);
         let network = Rc::new(Network::new(world));
         let partitions_of = |plan: &TopicPlan| {
@@ -220,6 +228,7 @@ impl KafkaClients {
         (self.tasks, self.activity) = (Tasks::default(), Activity::Load);
         let host = &self.host;
         host.stalled_clients.borrow_mut().clear();
+        host.groups.borrow_mut().release_all();
         if !host.has_topics.get() {
             self.tasks.spawn(create_topics(Rc::clone(host)));
         }
@@ -231,7 +240,10 @@ impl KafkaClients {
         }
         for &group in &self.groups {
             for number in 0..host.between((2, 3)) {
-                self.tasks.spawn(member::run(Rc::clone(host), group, number));
+                match group {
+                    CLASSIC_GROUP => self.tasks.spawn(member::run(Rc::clone(host), group, number)),
+                    _ => self.tasks.spawn(heartbeating_member::run(Rc::clone(host), group, number)),
+                }
             }
         }
     }

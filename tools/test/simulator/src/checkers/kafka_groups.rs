@@ -5,6 +5,9 @@
 //!
 //! A coordinator that cannot write hands out assignments nevertheless, and its successor may use their generation
 //! again. Such a generation is *uncertain* until a commit in it is stored.
+//!
+//! The consumer group protocol has no generations. Each partition has its own series of owners instead, and the epoch
+//! with which an owner got the partition takes the place of the generation in its commits.
 
 use super::commit::Commits;
 use super::violation::{CheckResult, ensure, violated};
@@ -19,6 +22,9 @@ use tidelog_sim::World;
 const STUCK_AFTER_NS: u64 = 4 * SECOND;
 /// The time that a coordinator may need to save a membership once it can write again.
 const SAVE_MAX_NS: u64 = SECOND;
+/// For how long after it has sent a successful heartbeat a member is certain to keep its partitions. The session timeout
+/// is longer by the time for which a deposed coordinator may still answer.
+const OWNERSHIP_NS: u64 = 2 * SECOND;
 /// Only a disk whose capacity the run has limited has less free space than this.
 const LOW_SPACE_BYTES: u64 = 1 << 30;
 
@@ -28,6 +34,8 @@ pub(crate) struct OffsetCommit {
     pub(crate) group: &'static str,
     pub(crate) partition: TopicPartition,
     pub(crate) generation: i32,
+    /// Whether `generation` is an epoch, which orders only the commits for the same partition.
+    pub(crate) is_epoch: bool,
     pub(crate) offset: u64,
 }
 
@@ -41,8 +49,18 @@ struct SentCommit {
     is_rejected: bool,
 }
 
+/// The member that consumes a partition in the consumer group protocol.
+#[derive(Debug)]
+struct Owner {
+    member: String,
+    until_ns: u64,
+    /// Whether the coordinator could write when the member got the partition.
+    is_certain: bool,
+}
+
 #[derive(Debug, Default)]
 struct Group {
+    owners: BTreeMap<TopicPartition, Owner>,
     /// The highest generation that is certainly durable.
     durable_generation: i32,
     /// The assignments that leaders have computed, by generation, each by member id.
@@ -155,18 +173,65 @@ impl GroupChecker {
         let Some(position) = deals.iter().position(is_from) else {
             return violated(Self::GENERATIONS, format!("{}, whose leaders have sent {deals:?}", context()));
         };
-        let was_stuck = group.stuck_at_ns.is_some_and(|stuck_at_ns| stuck_at_ns + SAVE_MAX_NS >= sent_at_ns);
-        if !assignment.is_empty() && !was_stuck && !may_lack_space(world, nodes) {
+        if !assignment.is_empty() && group.could_write(world, nodes, sent_at_ns) {
             group.received_deals.insert(generation, position);
             group.durable_generation = group.durable_generation.max(generation);
         }
         Ok(())
     }
 
+    /// Checks that no other member consumes a partition that is in a member's assignment after a heartbeat, which was
+    /// sent at `sent_at_ns`.
+    pub(crate) fn check_owner(
+        &mut self,
+        (world, nodes): (&World, &[u64]),
+        (name, member): (&'static str, &str),
+        partition: TopicPartition,
+        sent_at_ns: u64,
+    ) -> CheckResult {
+        let group = self.groups.entry(name).or_default();
+        let mut is_certain = group.could_write(world, nodes, sent_at_ns);
+        let until_ns = sent_at_ns + OWNERSHIP_NS;
+        // A response that has taken this long may be outdated.
+        if until_ns <= world.now() {
+            return Ok(());
+        }
+        match group.owners.get(&partition) {
+            Some(owner) if owner.member == member => is_certain &= owner.is_certain,
+            Some(owner) => ensure(
+                Self::GENERATIONS,
+                !(is_certain && owner.is_certain) || owner.until_ns <= world.now(),
+                || format!("{member} of {name} got {partition:?}, which is consumed by {owner:?}"),
+            )?,
+            None => {}
+        }
+        group.owners.insert(partition, Owner { member: member.into(), until_ns, is_certain });
+        Ok(())
+    }
+
+    /// Records that a member has stopped consuming a partition.
+    pub(crate) fn record_release(&mut self, name: &'static str, partition: TopicPartition, member: &str) {
+        self.groups
+            .entry(name)
+            .or_default()
+            .owners
+            .retain(|other, owner| (*other, &*owner.member) != (partition, member));
+    }
+
+    /// Forgets all owners, because the members have been stopped.
+    pub(crate) fn release_all(&mut self) {
+        self.groups.values_mut().for_each(|group| group.owners.clear());
+    }
+
     /// Records a commit that is about to be sent, and returns its number.
     pub(crate) fn record_commit(&mut self, request: OffsetCommit) -> u64 {
         let number = self.next_moment();
-        let durable_generation = self.groups.entry(request.group).or_default().durable_generation;
+        let mut durable_generation = self.groups.entry(request.group).or_default().durable_generation;
+        if request.is_epoch {
+            let stored = self.commits.values().filter(|it| it.stored_at.is_some()).map(|it| it.request);
+            let rivals = stored.filter(|it| (it.group, it.partition) == (request.group, request.partition));
+            durable_generation = rivals.map(|it| it.generation).max().unwrap_or(0);
+        }
         self.commits
             .insert(number, SentCommit { request, durable_generation, stored_at: None, is_rejected: false });
         number
@@ -220,6 +285,14 @@ impl GroupChecker {
             format!("{} from {source:?}, although {newer:?} was stored before the request", context())
         })?;
         number.map_or(Ok(()), |number| self.check_stored(number))
+    }
+}
+
+impl Group {
+    /// Whether the coordinator has certainly stored what it has told a request that was sent at `sent_at_ns`.
+    fn could_write(&self, world: &World, nodes: &[u64], sent_at_ns: u64) -> bool {
+        let was_stuck = self.stuck_at_ns.is_some_and(|stuck_at_ns| stuck_at_ns + SAVE_MAX_NS >= sent_at_ns);
+        !was_stuck && !may_lack_space(world, nodes)
     }
 }
 

@@ -104,6 +104,7 @@ impl Gateways {
         config.node.id = options.node;
         config.replication.election_timeout = options.replication.election_timeout;
         config.kafka.rebalance_delay = Duration::from_millis(self.random.below(2) * 100);
+        config.kafka.session_timeout = super::heartbeating_member::SESSION_TIMEOUT;
         // Wall clocks jump by years, and no offset is meant to expire.
         config.kafka.offsets_retention = Duration::from_secs(1_000 * 365 * 86_400);
         // With little memory, fetches wait for each other.

@@ -55,7 +55,7 @@ pub(super) async fn read_offsets(host: &Host, group: &'static str) {
     while fetch_offsets(host, group, &mut connect_to_coordinator(host, group).await).await.is_none() {}
 }
 
-async fn connect_to_coordinator<'a>(host: &'a Host, group: &str) -> Connection<'a> {
+pub(super) async fn connect_to_coordinator<'a>(host: &'a Host, group: &str) -> Connection<'a> {
     let request = find_coordinator::Request { keys: vec![group.into()], ..Default::default() };
     loop {
         host.sleep(BACKOFF_MS).await;
@@ -67,7 +67,7 @@ async fn connect_to_coordinator<'a>(host: &'a Host, group: &str) -> Connection<'
 }
 
 /// Returns the committed offsets of a group.
-async fn fetch_offsets(
+pub(super) async fn fetch_offsets(
     host: &Host,
     group: &'static str,
     coordinator: &mut Connection<'_>,
@@ -88,6 +88,42 @@ async fn fetch_offsets(
         }
     }
     Some(offsets)
+}
+
+/// Commits an offset, with the number of the commit as its metadata. Returns the error code of the response.
+pub(super) async fn commit(
+    host: &Host,
+    coordinator: &mut Connection<'_>,
+    commit: OffsetCommit,
+    (member, instance, generation): (&str, Option<String>, i32),
+) -> Option<Code> {
+    let OffsetCommit { partition, offset, .. } = commit;
+    let number = host.groups.borrow_mut().record_commit(commit);
+    let partitions = vec![offset_commit::Partition {
+        index: partition.index,
+        offset: offset.cast_signed(),
+        metadata: Some(number.to_string()),
+        ..Default::default()
+    }];
+    let request = offset_commit::Request {
+        group: commit.group.into(),
+        generation,
+        member: member.into(),
+        instance,
+        topics: vec![Topic { name: partition.topic.into(), partitions }],
+        ..Default::default()
+    };
+    let code = coordinator.call(&request).await?.topics[0].partitions[0].code;
+    match code {
+        Code::NONE => {
+            host.checked(host.groups.borrow_mut().check_stored(number))?;
+            host.count(event::COMMITTED);
+        }
+        // After these errors, the commit may or may not be stored.
+        Code::NOT_COORDINATOR | Code::COORDINATOR_NOT_AVAILABLE => {}
+        _ => host.checked(host.groups.borrow_mut().check_rejected(number))?,
+    }
+    Some(code)
 }
 
 /// Encodes a subscription in version 0 of the consumer protocol.
@@ -250,7 +286,6 @@ impl<'a> Member<'a> {
         self.on_code(code)
     }
 
-    /// Commits an offset, with the number of the commit as its metadata. Returns the error code of the response.
     async fn commit(
         &mut self,
         coordinator: &mut Connection<'_>,
@@ -259,32 +294,11 @@ impl<'a> Member<'a> {
         offset: u64,
     ) -> Option<Code> {
         let host = self.host;
-        let commit = OffsetCommit { group: self.group, partition, generation, offset };
-        let number = host.groups.borrow_mut().record_commit(commit);
-        let partitions = vec![offset_commit::Partition {
-            index: partition.index,
-            offset: offset.cast_signed(),
-            metadata: Some(number.to_string()),
-            ..Default::default()
-        }];
-        let request = offset_commit::Request {
-            group: self.group.into(),
-            generation,
-            member: self.id.clone(),
-            instance: self.instance.clone(),
-            topics: vec![Topic { name: partition.topic.into(), partitions }],
-            ..Default::default()
-        };
-        let code = coordinator.call(&request).await?.topics[0].partitions[0].code;
-        match code {
-            Code::NONE => {
-                host.checked(host.groups.borrow_mut().check_stored(number))?;
-                host.count(event::COMMITTED);
-                host.record_progress(&self.name);
-            }
-            // After these errors, the commit may or may not be stored.
-            Code::NOT_COORDINATOR | Code::COORDINATOR_NOT_AVAILABLE => {}
-            _ => host.checked(host.groups.borrow_mut().check_rejected(number))?,
+        let commit = OffsetCommit { group: self.group, partition, generation, is_epoch: false, offset };
+        let code =
+            self::commit(host, coordinator, commit, (&self.id, self.instance.clone(), generation)).await?;
+        if code == Code::NONE {
+            host.record_progress(&self.name);
         }
         Some(code)
     }
