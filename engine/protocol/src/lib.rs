@@ -27,6 +27,7 @@ mod error;
 pub mod frame;
 mod histogram;
 pub mod kafka;
+pub mod keyed;
 mod operation;
 mod profile;
 mod query_body;

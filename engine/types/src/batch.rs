@@ -32,7 +32,7 @@ impl BatchHead {
     pub const SINGLE: u8 = 0;
     /// Format: each record is prefixed with its length, as an unsigned LEB128 number.
     pub const FRAMED: u8 = 1;
-    /// Format: a Kafka record batch without its first 21 bytes. Only the Kafka gateway appends this format, and
+    /// Format: a Kafka record batch without its first 21 bytes. It can hold keys and headers, and
     /// [`Self::records`] does not decode it.
     pub const KAFKA: u8 = 2;
     /// The `BatchHead` of an entry that is not a data entry.

@@ -3,8 +3,9 @@
 //! An entry stores a Kafka batch from its attributes onwards (the *payload*). The framing before it is stripped on
 //! produce and rebuilt on fetch.
 
+use crate::keyed::RecordTemplate;
 use crate::wire::messages::produce::RecordError;
-use crate::wire::{Code, Rejection, put_varint};
+use crate::wire::{Code, Rejection};
 use bytes::{Buf, BufMut, Bytes};
 use tidelog_node::Batch;
 use tidelog_protocol::kafka::{KafkaBatch, KafkaBatchError};
@@ -190,22 +191,7 @@ pub(crate) fn encode_entry(out: &mut Vec<u8>, header: &RecordHeader, payload: &[
 /// and the log append time as their timestamp.
 fn convert_native(header: &RecordHeader, payload: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(payload.len() + 64);
-    let mut fields = Vec::new();
-    out.put_u16(KafkaBatch::APPEND_TIME); // attributes
-    out.put_u32(header.batch.count - 1); // last offset delta
-    (0..2).for_each(|_| out.put_u64(header.timestamp.0)); // base and max timestamp
-    out.put_bytes(0xff, 8 + 2 + 4); // no producer, epoch or sequence
-    out.put_u32(header.batch.count);
-    // Varints are zigzag encoded: a non-negative value is multiplied by two, and 1 stands for -1 (null).
-    for (offset_delta, value) in (0..).zip(header.batch.records(payload)) {
-        fields.clear();
-        // The attributes, timestamp delta, offset delta, key length and value length.
-        [0, 0, 2 * offset_delta, 1, 2 * value.len() as u64]
-            .into_iter()
-            .for_each(|field| put_varint(&mut fields, field));
-        // The record's length and contents. Its last byte is the number of headers, 0.
-        put_varint(&mut out, 2 * (fields.len() + value.len() + 1) as u64);
-        [&fields, value, &[0]].into_iter().for_each(|part| out.put_slice(part));
-    }
+    let values = header.batch.records(payload).map(Some);
+    RecordTemplate::default().encode(&mut out, header.timestamp.0, header.batch.count, values);
     out
 }

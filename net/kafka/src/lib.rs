@@ -16,7 +16,7 @@
 //! | The state that all connections share | `gateway`, which owns `auto_creation`, `brokers`, `compaction`, `coordinator`, `failed_batches`, `handshakes`, `memory` and `subscriptions` |
 //! | The settings of a port, and the exchange of a login | `listener`, [`sasl`] |
 //! | Access to the engine | `node`, `catalog`, `reads`, `shard_set` |
-//! | Formats and helpers | [`wire`], `batches`, `topic_config`, `signal` |
+//! | Formats and helpers | [`wire`], `batches`, `keyed`, `topic_config`, `signal` |
 //!
 //! See `docs/guide/kafka-clients.md` for the user documentation, and `docs/internals/design/kafka.md` for the design
 //! rationale. `docs/reference/glossary.md` defines Tidelog's terms, and translates Kafka's.
@@ -38,6 +38,7 @@ mod fetch;
 mod gateway;
 mod groups;
 mod handshakes;
+mod keyed;
 mod listener;
 mod memory;
 mod metadata;
@@ -62,6 +63,7 @@ pub use coordinator::records::{
     Commit, Membership, StoredGroup, StoredMember, partition_of_group, read_groups,
 };
 pub use gateway::Gateway;
+pub use keyed::{RecordTemplate, partition_of_key};
 pub use listener::Listener;
 pub use node::Time;
 pub use port::Port;

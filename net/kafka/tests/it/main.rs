@@ -13,6 +13,7 @@ mod group_faults;
 mod groups;
 mod harness;
 mod hostile;
+mod keyed;
 mod listeners;
 mod login_exchange;
 mod logins;

@@ -72,7 +72,7 @@ fn large_batches_replicate_and_native_read_pages_stay_bounded() {
 }
 
 #[test]
-fn kafka_format_is_rejected_from_native_clients_and_state_machine_logs() {
+fn producer_batch_is_rejected_from_native_clients_and_state_machine_logs() {
     let mut harness = Harness::new(1, 1, &[]);
     let log = harness.log();
     let valid_batch = batch(NO_PRODUCER, &["a"]);

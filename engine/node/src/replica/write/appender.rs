@@ -12,6 +12,7 @@ use crate::request::{Batch, Conditions, InvalidReason, Request, RequestError, Wr
 use std::ops::Range;
 use tidelog_consensus::{Admitted, Effects, Log, Proposal, Rejection, Replica};
 use tidelog_metadata::{GrantedTokens, PartitionMap};
+use tidelog_protocol::keyed;
 use tidelog_types::limits::PAYLOAD_BYTES_MAX;
 use tidelog_types::record::record_bytes;
 use tidelog_types::{
@@ -196,11 +197,12 @@ fn append_rejection(
     }
     let largest_record_bytes = match batch.head().check(batch.payload()) {
         Ok(largest_record_bytes) => largest_record_bytes as u64,
-        // Only a request from this process has no checksum. The Kafka gateway has already validated its records.
-        Err(_) if batch.is_checksum_missing() && batch.head().check_stored(batch.payload()).is_ok() => {
-            let reason =
-                "the partition has a state machine, so it does not accept records from Kafka clients";
-            return has_state_machine.then(|| RequestError::invalid(InvalidReason::NotPermitted, reason));
+        Err(_) if batch.head().format == BatchHead::KAFKA => {
+            match check_kafka_batch(batch, session, has_state_machine) {
+                Ok(Some(largest_record_bytes)) => largest_record_bytes as u64,
+                Ok(None) => return None,
+                Err(error) => return Some(error),
+            }
         }
         Err(reason) => return Some(RequestError::invalid(InvalidReason::Batch, reason.to_string())),
     };
@@ -231,6 +233,28 @@ fn append_rejection(
         return fence.and_then(|fence| fencing_token_rejection(log, granted_tokens, fence)).or(too_large);
     }
     None
+}
+
+/// Validates a batch in Kafka's format, and returns the size of its largest record. Returns `None` for a batch from the
+/// Kafka gateway, which has made all checks itself.
+fn check_kafka_batch(
+    batch: &Batch,
+    session: Option<SessionRef>,
+    has_state_machine: bool,
+) -> Result<Option<usize>, RequestError> {
+    let invalid = |reason: String| RequestError::invalid(InvalidReason::Batch, reason);
+    if has_state_machine {
+        let reason = "the partition has a state machine, so it does not accept Kafka records";
+        Err(RequestError::invalid(InvalidReason::NotPermitted, reason))
+    } else if batch.is_checksum_missing() {
+        // Only a request from this process has no checksum.
+        batch.head().check_stored(batch.payload()).map(|()| None).map_err(|error| invalid(error.to_string()))
+    } else if session.is_some() {
+        // The session would take the append's sequence number for that of a Kafka producer.
+        Err(invalid("a Kafka batch from a native client cannot be appended in a session".into()))
+    } else {
+        keyed::check(batch).map(Some).map_err(|error| invalid(error.to_string()))
+    }
 }
 
 /// Returns the outcome of an append whose records some replica's typed state machine could not apply.
