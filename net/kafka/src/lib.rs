@@ -59,6 +59,8 @@ pub mod wire;
 
 pub use channel::Socket;
 pub use compaction::{CreateScratchFile, ScratchFile};
+pub use coordinator::editor::{EditRejection, GroupEdit};
+pub use coordinator::member_summary::MemberSummary;
 pub use coordinator::records::{
     Commit, Membership, StoredGroup, StoredMember, partition_of_group, read_groups,
 };

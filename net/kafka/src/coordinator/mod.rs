@@ -8,9 +8,11 @@
 
 pub(crate) mod assignor;
 pub(crate) mod consumers;
+pub(crate) mod editor;
 mod expiry;
 pub(crate) mod group;
 mod journal;
+pub(crate) mod member_summary;
 mod memory;
 pub(crate) mod partition_set;
 pub(crate) mod records;
@@ -22,7 +24,7 @@ use crate::node::LocalNode;
 use crate::reads::read;
 use crate::wire::Code;
 use expiry::{Expiry, Reading};
-use futures_util::future::{join, join_all, try_join3};
+use futures_util::future::{join, join_all, try_join4};
 use futures_util::task::AtomicWaker;
 use group::{Context, Group};
 pub(crate) use journal::NOT_STORED;
@@ -34,11 +36,13 @@ use std::time::Duration;
 use table::GroupTable;
 use tidelog_node::errors::BusyReason;
 use tidelog_node::{Batch, ConsistencyLevel, Error, Fence, LocalReplica, Offset, RequestError};
-use tidelog_protocol::{Bounds, Operation, Reply, Request, Start};
+use tidelog_protocol::{Bounds, Start};
 use tidelog_types::{AppendOptions, Generation, LogName, PrincipalId, SessionKey};
 
 /// The interval at which a coordinator expires sessions, and at which a node checks which partitions it leads.
 const TICK: Duration = Duration::from_millis(100);
+/// The interval at which a coordinator checks whether somebody else has written to its partition.
+const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause before a load is retried after a permanent error.
 const LOAD_BACKOFF: Duration = Duration::from_secs(10);
 
@@ -153,7 +157,7 @@ impl Coordinator {
     /// Runs until the coordinator must be dropped. The tasks are separate, because a full disk can block an append or a
     /// reading of the time indefinitely, and sessions must expire nevertheless.
     async fn serve(&self, node: &LocalNode) {
-        _ = try_join3(self.tick(node), self.append_batches(node), self.expire(node)).await;
+        _ = try_join4(self.tick(node), self.append_batches(node), self.expire(node), self.watch(node)).await;
     }
 
     async fn tick(&self, node: &LocalNode) -> Result<(), Code> {
@@ -162,6 +166,19 @@ impl Coordinator {
             node.time.sleep(TICK).await;
         }
         Err(Code::NOT_COORDINATOR)
+    }
+
+    /// Drops the table soon after an [`editor`] has written to the partition. Otherwise an idle coordinator would keep
+    /// listing a deleted group.
+    async fn watch(&self, node: &LocalNode) -> Result<(), Code> {
+        let mut confirmed = None;
+        loop {
+            node.time.sleep(WATCH_INTERVAL).await;
+            let high_water = Some(self.replica.watermarks().high_water);
+            if high_water != confirmed && self.confirm(node).await.is_ok() {
+                confirmed = high_water;
+            }
+        }
     }
 
     /// Keeps the table's time up to date, and sweeps the table for expired offsets.
@@ -225,12 +242,7 @@ impl Coordinator {
         let fence = if let Some(fence) = *fence {
             fence
         } else {
-            let operation = Operation::AcquireWriter { key, token: None, window: 1 };
-            let acquire = self.replica.request(Request::operate(self.replica.id(), operation), |reply| {
-                let Reply::WriterAcquired(acquired) = reply else { return Err(Error::unexpected_reply()) };
-                Ok(Fence::writer(acquired.token))
-            });
-            *fence.insert(acquire.await?)
+            *fence.insert(editor::acquire_writer(&self.replica, key).await?)
         };
         self.replica.append_with(AppendOptions::new().fence(fence).expect(offset), batch).await.map(drop)
     }

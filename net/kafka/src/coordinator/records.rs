@@ -170,13 +170,13 @@ impl StoredMember {
 
 /// A member of a group that uses the consumer group protocol (KIP-848).
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct StoredConsumer {
+pub(crate) struct StoredConsumer {
     /// The `group.instance.id` of a static member.
-    pub instance: Option<String>,
+    pub(super) instance: Option<String>,
     /// The member's `client.id`.
-    pub client_id: String,
+    pub(super) client_id: String,
     /// The member's IP address.
-    pub host: String,
+    pub(super) host: String,
     pub(super) session_timeout_ms: i32,
     pub(super) rebalance_timeout_ms: i32,
     pub(super) subscription: Subscription,
@@ -194,7 +194,7 @@ pub struct StoredConsumer {
 
 impl StoredConsumer {
     /// Returns the partitions that the member may be consuming.
-    pub fn assigned(&self) -> Vec<Topic<i32>> {
+    pub(super) fn assigned(&self) -> Vec<Topic<i32>> {
         self.assigned.by_name().chain(self.revoking.by_name()).collect()
     }
 }
@@ -221,7 +221,7 @@ pub struct StoredGroup {
     /// The result of the group's last rebalance.
     pub membership: Membership,
     /// The members that use the consumer group protocol, by member ID. A coordinator takes them out when it loads.
-    pub consumers: BTreeMap<String, StoredConsumer>,
+    pub(super) consumers: BTreeMap<String, StoredConsumer>,
     /// The highest epoch that any of them has had.
     pub(super) consumer_epoch: i32,
     /// The committed offsets, by topic and partition.

@@ -9,6 +9,7 @@ mod failover;
 mod fake_tls;
 mod fetches;
 mod follower_fetch;
+mod group_edits;
 mod group_faults;
 mod groups;
 mod harness;
