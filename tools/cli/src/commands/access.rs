@@ -12,6 +12,7 @@ use crate::logging;
 use crate::output::{OutputArgs, count};
 use serde_json::json;
 use tidelog_metadata::{Account, AccountChange, EVERY_CLIENT, Grant, PermissionKind, Quota};
+use tidelog_types::LogName;
 
 pub(crate) const ACL_EXAMPLES: &str = "Examples:
   tidelog acl grant shop read,append --log orders --cluster 127.0.0.1:7101
@@ -125,7 +126,7 @@ pub(crate) struct PermissionArgs {
     rights: Vec<PermissionArg>,
     /// Apply the permissions to the log with this name
     #[arg(long, value_name = "NAME", requires = "rights", conflicts_with = "logs")]
-    log: Option<tidelog_types::LogName>,
+    log: Option<LogName>,
     /// Apply the permissions to this metadata key. Listing and watching keys requires --keys instead
     #[arg(long, value_name = "KEY", requires = "rights", conflicts_with = "keys")]
     key: Option<String>,
@@ -154,6 +155,35 @@ pub(crate) struct GrantArgs {
 }
 
 impl PermissionArgs {
+    /// Fails if `--logs` can match no log, and warns if another prefix looks like a pattern. Only a grant is checked,
+    /// so that any existing grant can be revoked.
+    fn check_prefixes(&self) -> Result<(), Failure> {
+        let advice = |flag, prefix: &str| {
+            let literal = prefix.split('*').next().unwrap_or_default();
+            format!("{flag} takes a prefix without wildcards, as in {flag} '{literal}'")
+        };
+        // A prefix that is not a name by itself, such as the empty one, may still begin a name.
+        let can_match =
+            |prefix: &str| [prefix, &format!("{prefix}a")].iter().any(|name| name.parse::<LogName>().is_ok());
+        if let Some(prefix) = self.logs.as_deref().filter(|prefix| !can_match(prefix)) {
+            let failure = Failure::usage(format!("the name of a log cannot begin with {prefix:?}"));
+            return Err(if prefix.contains('*') {
+                failure.advise(advice("--logs", prefix))
+            } else {
+                failure
+            });
+        }
+        for (flag, prefix) in [("--keys", &self.keys), ("--resources", &self.resources)] {
+            if let Some(prefix) = prefix.as_deref().filter(|prefix| prefix.contains('*')) {
+                logging::eprint_line(&format!(
+                    "warning: the * in {prefix:?} matches only itself: {}",
+                    advice(flag, prefix)
+                ));
+            }
+        }
+        Ok(())
+    }
+
     /// Pairs each permission with each name or prefix that it applies to. Fails if a permission or a name is left
     /// unpaired.
     fn grants(&self) -> Result<Vec<Grant>, Failure> {
@@ -244,6 +274,7 @@ pub(crate) fn run_acl(command: AclCommand) -> Result<Exit, Failure> {
     match command {
         AclCommand::Grant(GrantArgs { permissions: args, reinstate }) => {
             let grants = args.grants()?;
+            args.check_prefixes()?;
             if reinstate {
                 // The nodes apply changes in order, so the wait for the grant also covers this one.
                 let core = super::consistent_core(&args.change.common.cluster)?;

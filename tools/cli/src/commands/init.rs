@@ -6,7 +6,7 @@ use crate::output::OutputArgs;
 use serde::Serialize;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use tidelog::config::Config;
+use tidelog::config::{Config, Origin};
 
 pub(crate) const EXAMPLES: &str = "Example:
   tidelog init --config node.toml
@@ -43,6 +43,7 @@ struct InitOutput<'a> {
 
 pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     let mut config = Config::load(&args.config)?;
+    check_cluster_name(&config, &args.config)?;
     if !args.join.is_empty() {
         config = config.join(args.join.clone());
     }
@@ -78,4 +79,20 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     let text = format!("created {data_dir} for node {node} of cluster {cluster:?}");
     args.output.print(&InitOutput { node, cluster, data_dir }, text)?;
     Ok(Exit::Success)
+}
+
+/// Fails if the environment contradicts the cluster's name in the file, because the directory keeps that name. The same
+/// variable selects the cluster for the client commands, so an operator's shell may have it for another purpose.
+fn check_cluster_name(config: &Config, path: &Path) -> Result<(), Failure> {
+    let Origin::Environment(variable) = config.origin("cluster.name") else { return Ok(()) };
+    let file = std::fs::read_to_string(path).ok().and_then(|text| text.parse::<toml::Table>().ok());
+    match file.as_ref().and_then(|file| file.get("cluster")?.get("name")?.as_str()) {
+        Some(name) if name != config.cluster.name => Err(Failure::usage(format!(
+            "{variable} is {:?}, but {} is for the cluster {name:?}",
+            config.cluster.name,
+            path.display()
+        ))
+        .advise(format!("unset {variable}, or change cluster.name in the file"))),
+        _ => Ok(()),
+    }
 }

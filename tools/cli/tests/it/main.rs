@@ -13,6 +13,7 @@ mod hosts;
 
 mod docs;
 mod logs;
+mod mistakes;
 mod monitoring;
 mod old_backup;
 mod old_version;

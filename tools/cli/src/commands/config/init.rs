@@ -29,9 +29,10 @@ with --set security.mode=plaintext.
 3. On each host, run `tidelog init --config FILE` once, and then `tidelog serve --config FILE`.
 
 A node runs one or more shards, which are event-loop threads with their own WAL and port. With --host, or with an \
-address other than loopback, the file gives the node one shard for each physical CPU core. The number is fixed once \
-the data directory exists, so choose another one now with --set node.shards=N. The node then uses its own port and \
-one more for each further shard, and serves metrics 79 ports higher (7180 for 7101).
+address other than loopback, the file gives the node one shard for each physical CPU core, and pins the shards to \
+those cores with node.cpus. To share the cores with other processes, pass --set node.cpus=any. The number of shards \
+is fixed once the data directory exists, so choose another one now with --set node.shards=N. The node then uses its \
+own port and one more for each further shard, and serves metrics 79 ports higher (7180 for 7101).
 
 A host with several drives runs one node for each drive. Pass --host, and list one directory on each drive in \
 --data-dir. The command then writes one file for each node (ID.toml, ID+1.toml and so on), divides the cores equally \
@@ -371,11 +372,21 @@ pub(super) fn run(args: &Args) -> Result<Exit, Failure> {
         });
         let shards_suffix =
             if shards > 1 { format!(", with {}", count(shards.into(), "shard")) } else { String::new() };
+        let cores = Vec::from_iter(config.node.cpus.iter().map(ToString::to_string)).join(",");
+        let pinning = match cores.is_empty() {
+            true => String::new(),
+            false => format!(
+                " It pins the shards to the CPU cores {cores}; remove node.cpus if other processes need them."
+            ),
+        };
         let next_step =
             format!("Next, create its data directory with `tidelog init --config {name}{join_flag}`");
         args.output.print(
             &json,
-            format!("wrote {name} for node {id} of cluster {:?}{shards_suffix}. {next_step}", args.name),
+            format!(
+                "wrote {name} for node {id} of cluster {:?}{shards_suffix}.{pinning} {next_step}",
+                args.name
+            ),
         )?;
     }
     Ok(Exit::Success)
