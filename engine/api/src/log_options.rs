@@ -161,7 +161,8 @@ impl LogChange {
     }
 
     /// Returns `spec` with this change applied.
-    pub(crate) fn applied_to(&self, spec: LogSpec) -> Result<LogSpec, Error> {
+    #[doc(hidden)]
+    pub fn applied_to(&self, spec: LogSpec) -> Result<LogSpec, Error> {
         // A limit of zero is rejected, because it could mean "no limit" or "remove everything", and a wrong guess would
         // lose records.
         let merge_limit = |new: Option<Option<u64>>, old, name: &str| match new {

@@ -69,6 +69,7 @@ pub use keyed::{RecordTemplate, partition_of_key};
 pub use listener::Listener;
 pub use node::Time;
 pub use port::Port;
+pub use topic_config::ConfigEdit;
 
 /// Locks `mutex`, ignoring poisoning: a panic ends only its own connection, and the other connections keep using the
 /// shared state.

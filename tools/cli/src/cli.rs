@@ -92,7 +92,7 @@ pub(crate) enum Command {
     /// Manage named offsets that protect unread records
     #[command(subcommand, after_help = cursor::EXAMPLES)]
     Cursor(cursor::Command),
-    /// Show Kafka consumer groups and their lag
+    /// Show the lag of Kafka consumer groups, or reset them
     #[command(subcommand, after_help = group::EXAMPLES)]
     Group(group::Command),
     /// Show the state of the nodes and their replicas

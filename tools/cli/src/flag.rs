@@ -88,6 +88,15 @@ pub(crate) fn start(text: &str) -> Result<Start, String> {
     }
 }
 
+/// Parses `NAME=VALUE`. The value may be empty.
+pub(crate) fn assignment(text: &str) -> Result<(String, String), String> {
+    let (name, value) = text
+        .split_once('=')
+        .filter(|(name, _)| !name.is_empty())
+        .ok_or("expected a name, `=` and a value")?;
+    Ok((name.into(), value.into()))
+}
+
 /// Parses the address of a node: `IP:port` or `host:port`.
 pub(crate) fn address(text: &str) -> Result<Address, String> {
     text.parse::<Address>().map_err(|e| e.to_string())

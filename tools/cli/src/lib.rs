@@ -22,6 +22,7 @@ mod node_survey;
 mod old_directory;
 mod output;
 mod owner;
+mod partition_names;
 mod possible_loss;
 mod preflight;
 mod progress;

@@ -9,6 +9,7 @@
 //! [`Logging`] is created once, at the start of `main`. Dropping it, or calling [`flush`], waits at most
 //! [`FLUSH_TIMEOUT`] for the queued lines to be written.
 
+use crate::partition_names;
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use std::collections::VecDeque;
 use std::fs::File;
@@ -237,6 +238,7 @@ impl LineWriter {
             };
             match message {
                 Some(Message::Line(line, source)) => {
+                    let line = partition_names::fill_in(&String::from_utf8_lossy(&line)).into_bytes();
                     unreported_lines += u64::from(stderr.write_all(&line).is_err());
                     record_recent(line, source);
                 }

@@ -32,6 +32,24 @@ impl OutputArgs {
         out.flush()
     }
 
+    /// Prints a list, as one JSON object for each item or as a table. An empty list prints nothing, so that a script
+    /// can test for that. Control characters in the cells are escaped, because clients choose many of the names.
+    pub(crate) fn print_table<T: Serialize>(
+        self,
+        header: &[&str],
+        items: &[T],
+        cells_of: impl Fn(&T) -> Vec<String>,
+    ) -> std::io::Result<()> {
+        let mut out = Printer::new();
+        let row_of = |item| cells_of(item).iter().map(|cell| escaped(cell.as_bytes())).collect();
+        match self.output {
+            Output::Json => items.iter().try_for_each(|item| out.object(item))?,
+            Output::Text if items.is_empty() => {}
+            Output::Text => out.table(header, items.iter().map(row_of))?,
+        }
+        out.flush()
+    }
+
     /// Prints a summary of the preceding lines. JSON output has no summary, because scripts can count the objects
     /// themselves.
     pub(crate) fn print_summary(self, text: impl std::fmt::Display) -> std::io::Result<()> {
@@ -169,6 +187,11 @@ pub(crate) fn escaped(bytes: &[u8]) -> String {
 pub(crate) fn iso_time(ms: u64) -> String {
     let time = i64::try_from(ms).ok().and_then(chrono::DateTime::from_timestamp_millis);
     time.map_or_else(|| format!("@{ms}"), |time| time.to_rfc3339_opts(chrono::SecondsFormat::Millis, true))
+}
+
+/// Formats a cell of a table that may have no value.
+pub(crate) fn or_dash(value: Option<impl ToString>) -> String {
+    value.map_or("-".into(), |value| value.to_string())
 }
 
 /// Formats a number with its noun: `1 record`, `2 records`.

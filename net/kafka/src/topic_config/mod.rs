@@ -4,8 +4,10 @@
 //! Every topic config of Kafka is accepted, because a tool that copies a topic does not notice that its creation has
 //! failed. The only valid value that is rejected is one that promises more durability than Tidelog gives.
 
+mod edit;
 mod settings;
 
+pub use edit::ConfigEdit;
 pub(crate) use settings::{CLEANUP_POLICY, MAX_MESSAGE_BYTES, RETENTION_BYTES, RETENTION_MS};
 
 use crate::wire::messages::create_topics;

@@ -25,8 +25,16 @@ fn tip_for(command: &Command, word: &str) -> Option<String> {
             "for shell completions, use `tidelog generate bash`".into()
         }
         ("serve" | "init", _) if !is_flag => format!("pass the configuration file with --config {word}"),
-        ("create" | "alter", "--config") => {
-            "the settings of a log are flags, such as --retention-age; see `tidelog log create --help`".into()
+        ("create" | "alter", "--topic-config" | "--add-config" | "--set") => {
+            "pass a topic config with --config KEY=VALUE".into()
+        }
+        ("log", "alter-config" | "add-partitions") => "to change a log, use `tidelog log alter`".into(),
+        ("log", "produce") => "to write records, use `tidelog append`".into(),
+        ("log", "consume") => "to read records, use `tidelog read` or `tidelog tail`".into(),
+        ("group", "reset" | "reset-offsets") => "to move a group's offsets, use `tidelog group seek`".into(),
+        ("seek", "--topic" | "--topics") => "name the logs after the group, without a flag".into(),
+        ("set" | "delete" | "explain", "--key") if has_flag("routing-key") => {
+            "to select a partition by its routing key, use --routing-key".into()
         }
         ("tidelog", "snapshot") => "to back up the cluster, use `tidelog backup create --to DIR`".into(),
         ("config", "new" | "create" | "generate") => "to write a new file, use `tidelog config init`".into(),

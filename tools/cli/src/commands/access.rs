@@ -9,7 +9,7 @@ use super::enforcement::EnforcementArgs;
 use crate::failure::{Exit, Failure, allow_closed_stdout};
 use crate::flag::{self, Limit};
 use crate::logging;
-use crate::output::{OutputArgs, count};
+use crate::output::{OutputArgs, or_dash};
 use serde_json::json;
 use tidelog_metadata::{Account, AccountChange, EVERY_CLIENT, Grant, PermissionKind, Quota};
 use tidelog_types::LogName;
@@ -376,23 +376,32 @@ impl ListArgs {
 
     /// Prints each client that has a grant or a quota, or that is revoked.
     fn list(&self) -> Result<Exit, Failure> {
-        let mut client_count = 0;
-        for Account { name, revoked, grants, quotas, .. } in &self.accounts()? {
-            let permissions = if *revoked { "revoked".into() } else { comma_separated(grants) };
-            let limits = comma_separated(quotas.iter().map(|(quota, limit)| format!("{limit} {quota}")));
-            let text = match (permissions.is_empty(), limits.is_empty()) {
-                (true, true) => continue,
-                (false, true) => permissions,
-                (true, false) => format!("quota: {limits}"),
-                (false, false) => format!("{permissions}; quota: {limits}"),
-            };
-            let grants_json = Vec::from_iter(grants.iter().map(grant_json));
-            let json = json!({ "name": name, "revoked": revoked, "grants": grants_json, "quotas": quotas });
-            self.output.print(&json, format!("{name}: {text}"))?;
-            client_count += 1;
-        }
-        self.output.print_summary(count(client_count, "client"))?;
+        let mut accounts = self.accounts()?;
+        accounts
+            .retain(|account| account.revoked || !account.grants.is_empty() || !account.quotas.is_empty());
+        let lines = Vec::from_iter(accounts.into_iter().map(AccountLine));
+        self.output.print_table(&["client", "permissions", "quotas"], &lines, AccountLine::cells)?;
         Ok(Exit::Success)
+    }
+}
+
+/// One line of `tidelog acl list`.
+struct AccountLine(Account);
+
+impl AccountLine {
+    fn cells(&self) -> Vec<String> {
+        let Account { name, revoked, grants, quotas, .. } = &self.0;
+        let permissions = if *revoked { "revoked".into() } else { comma_separated(grants) };
+        let limits = comma_separated(quotas.iter().map(|(quota, limit)| format!("{limit} {quota}")));
+        [name.clone(), permissions, limits].map(|cell| or_dash((!cell.is_empty()).then_some(cell))).into()
+    }
+}
+
+impl serde::Serialize for AccountLine {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let Account { name, revoked, grants, quotas, .. } = &self.0;
+        let grants = Vec::from_iter(grants.iter().map(grant_json));
+        json!({ "name": name, "revoked": revoked, "grants": grants, "quotas": quotas }).serialize(serializer)
     }
 }
 

@@ -5,6 +5,7 @@
 //! in the output and tags its request. With `--session`, the partition also uses that number to drop duplicates, as
 //! Kafka does for an idempotent producer.
 
+use super::append_keys::KeyArgs;
 use super::append_window::AppendWindow;
 use super::fence::{FenceArg, fence};
 use super::lookup::NamedPartition;
@@ -42,11 +43,16 @@ pub(crate) const EXAMPLES: &str = "Examples:
   seq 100 | tidelog append --cluster 127.0.0.1:7101 --session import-7 --first-sequence 1
   tidelog log create votes --partitions 2 --cluster 127.0.0.1:7101
   echo first | tidelog append votes --cluster 127.0.0.1:7101 --expect 0 --fence 7:3
-  seq 10 | tidelog append votes --cluster 127.0.0.1:7101 --key district-7 --batch 2
+  echo 41 | tidelog append votes --cluster 127.0.0.1:7101 --key district-7 --header source=import
+  echo | tidelog append votes --cluster 127.0.0.1:7101 --key district-7 --tombstone
+  seq 10 | tidelog append votes --cluster 127.0.0.1:7101 --routing-key district-7 --batch 2
 
-By default, each line of the input becomes one record. Without --partition or --key, all records go to partition 0, \
-where they keep their order. Create LOG first with `tidelog log create`, and read the records back with \
-`tidelog read LOG`.
+By default, each line of the input becomes one record. All records go to one partition, where they keep their order. \
+That is partition 0, unless --partition, --key or --routing-key chooses another. Create LOG first with `tidelog log \
+create`, and read the records back with `tidelog read LOG`.
+
+With --key or --header, the command writes Kafka records, whose timestamp is the time of the append. A compacted log \
+requires --key, and a log with a state machine accepts neither flag.
 
 Each record has one of three outcomes. It is acknowledged once it is durable on a quorum of replicas. It is rejected \
 if it is certainly not in the log. Its outcome is unknown if no response arrived within \
@@ -64,6 +70,8 @@ pub(crate) struct Args {
     pub(crate) cluster: ClusterArgs,
     #[command(flatten)]
     pub(crate) records: RecordArgs,
+    #[command(flatten)]
+    keys: KeyArgs,
     /// Read the records from this file. Default: standard input
     #[arg(long, value_name = "FILE")]
     pub(crate) input: Option<PathBuf>,
@@ -234,7 +242,9 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
     // One extra request may be in flight for the probe of `OutageDetector`.
     let options = args.cluster.options()?.timeout(args.timeout).in_flight_max(args.in_flight as usize + 1);
     let client = args.cluster.connect_with(options)?;
-    let target = args.records.partition.find(&client.cluster(), args.timeout)?;
+    let target =
+        args.records.partition.find_for_key(&client.cluster(), args.keys.key.as_deref(), args.timeout)?;
+    args.keys.check(&target)?;
     let partition = target.partition.within(args.timeout);
     let open_session = |name: &String| {
         let opened = partition.open_session(session_key(name)).wait();
@@ -266,8 +276,9 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
         printer,
     };
     // A separate thread reads the input, so that slow input delays neither earlier records nor their outcomes.
-    let failure =
-        appender.append_all(read_ahead(input, args.records.framing, args.batch))?.map(Failure::failed);
+    let failure = appender
+        .append_all(read_ahead(input, args.records.framing, args.batch, args.keys))?
+        .map(Failure::failed);
     let exit = appender.printer.finish()?;
     if let (Some(name), Some(session), Exit::Success, None) = (&args.session, session, &exit, &failure)
         && args.close_session
@@ -534,14 +545,28 @@ fn next_event(
 
 /// Reads the next `batch_records` records, or fewer at the end of the input. If the input fails in the middle of a batch, only
 /// the error is returned.
-fn next_batch(input: &mut RecordReader<impl std::io::BufRead>, batch_records: u32) -> Option<Input> {
+fn next_batch(
+    input: &mut RecordReader<impl std::io::BufRead>,
+    batch_records: u32,
+    keys: &KeyArgs,
+) -> Option<Input> {
+    let over_limit = |bytes| {
+        let advice = if batch_records > 1 { "; use a smaller --batch" } else { "" };
+        format!("the batch has {bytes} bytes, over the limit of {PAYLOAD_BYTES_MAX}{advice}")
+    };
+    // Keys and headers add to the size.
+    let encode = |records| {
+        let batch = keys.batch(records);
+        let bytes = batch.payload().len();
+        if bytes > PAYLOAD_BYTES_MAX { Err(over_limit(bytes)) } else { Ok(batch) }
+    };
     let mut records = Vec::new();
     let mut count = 0;
     let mut total_bytes = 0;
     let mut too_large = None;
     while count < batch_records {
         match input.next() {
-            Ok(Some(record)) if batch_records == 1 => return Some(Ok((1, Ok(record.into())))),
+            Ok(Some(record)) if batch_records == 1 => return Some(Ok((1, encode(vec![record])))),
             Ok(Some(record)) => {
                 total_bytes += framed_bytes(record.len());
                 // Records of an oversized batch are only counted, because the batch will be rejected.
@@ -553,23 +578,23 @@ fn next_batch(input: &mut RecordReader<impl std::io::BufRead>, batch_records: u3
         }
         count += 1;
     }
-    let over_limit_message = || {
-        format!(
-            "the batch has {total_bytes} bytes, over the limit of {PAYLOAD_BYTES_MAX}; use a smaller --batch"
-        )
-    };
-    let too_large = too_large.or_else(|| (total_bytes > PAYLOAD_BYTES_MAX).then(over_limit_message));
-    (count > 0).then(|| Ok((count, too_large.map_or_else(|| Ok(Batch::from_iter(records)), Err))))
+    let too_large = too_large.or_else(|| (total_bytes > PAYLOAD_BYTES_MAX).then(|| over_limit(total_bytes)));
+    (count > 0).then(|| Ok((count, too_large.map_or_else(|| encode(records), Err))))
 }
 
 /// Reads batches on a separate thread, at most [`READ_AHEAD_BATCHES`] in advance, and wakes the calling thread for
 /// each. The channel closes after the last batch, or after an error that ends the input.
-fn read_ahead(input: Box<dyn Read + Send>, framing: Framing, batch_records: u32) -> Receiver<Input> {
+fn read_ahead(
+    input: Box<dyn Read + Send>,
+    framing: Framing,
+    batch_records: u32,
+    keys: KeyArgs,
+) -> Receiver<Input> {
     let (sender, receiver) = bounded(READ_AHEAD_BATCHES);
     let waker = tidelog_io::with_thread_context(|cx| cx.waker().clone());
     std::thread::spawn(move || {
         let mut input = RecordReader::new(BufReader::with_capacity(1 << 20, input), framing);
-        while let Some(batch) = next_batch(&mut input, batch_records) {
+        while let Some(batch) = next_batch(&mut input, batch_records, &keys) {
             let is_last = batch.is_err();
             if sender.send(batch).is_err() || is_last {
                 break;
@@ -748,7 +773,7 @@ mod tests {
             let mut input = RecordReader::new(input, framing);
             let sizes =
                 |(count, batch): (u32, Result<Batch, String>)| (count, batch.ok().map(|batch| batch.len()));
-            std::iter::from_fn(|| next_batch(&mut input, 2))
+            std::iter::from_fn(|| next_batch(&mut input, 2, &KeyArgs::default()))
                 .map(|batch| batch.ok().map(sizes))
                 .collect::<Vec<_>>()
         };

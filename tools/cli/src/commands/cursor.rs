@@ -8,7 +8,7 @@ use super::fence::{AuthorityArgs, failure_with_hint};
 use super::lookup::{LogArgs, PartitionArgs, open_log};
 use crate::failure::{Exit, Failure, allow_closed_stdout};
 use crate::flag;
-use crate::output::human_size;
+use crate::output::{human_size, or_dash};
 use serde::Serialize;
 use std::time::Duration;
 use tidelog::logs::Cursor;
@@ -164,11 +164,19 @@ fn list(args: &ListArgs) -> Result<(), Failure> {
     let partitions = log.and_then(|log| log.describe().wait()?.all());
     let partitions = partitions
         .map_err(|error| Failure::failed(format!("cannot list the cursors of the log {name}: {error}")))?;
+    let mut lines = Vec::new();
     for (partition, description) in partitions.iter().enumerate() {
-        for cursor in description.cursors.iter().map(CursorLine::of) {
-            let line = ListedCursor { log: &name, partition, cursor };
-            args.common.print(&line, || format!("partition {partition}: {}", line.cursor.describe()))?;
-        }
+        let cursors = description.cursors.iter().map(CursorLine::of);
+        lines.extend(cursors.map(|cursor| ListedCursor { log: &name, partition, cursor }));
     }
-    Ok(())
+    let header = ["partition", "cursor", "offset", "retains", "expires in"];
+    Ok(args.common.output.print_table(&header, &lines, |ListedCursor { log, partition, cursor }| {
+        vec![
+            format!("{log}/{partition}"),
+            cursor.name.to_string(),
+            cursor.offset.to_string(),
+            human_size(cursor.bytes),
+            or_dash(cursor.expires_in_ms.map(|ms| format!("{} s", ms.div_ceil(1000)))),
+        ]
+    })?)
 }

@@ -9,7 +9,7 @@ mod run;
 use super::{ClusterArgs, consistent_core};
 use crate::clock;
 use crate::failure::{Exit, Failure, allow_closed_stdout};
-use crate::output::{JsonId, Output, OutputArgs, Printer, escaped};
+use crate::output::{JsonId, Output, OutputArgs, Printer, or_dash};
 use crate::{flag, logging, signals};
 use serde::Serialize;
 use std::time::Duration;
@@ -386,57 +386,47 @@ fn renew(args: &LeaseArgs) -> Result<Exit, Failure> {
 
 fn list(args: &ListArgs) -> Result<Exit, Failure> {
     let leases = consistent_core(&args.cluster)?.leases().wait().map_err(to_failure)?;
-    let mut out = Printer::new();
-    for lease in &leases {
+    let lines = Vec::from_iter(leases.iter().map(|lease| {
         let (resource, group) = match &lease.claim {
             Claim::Resource(name) => (Some(name.as_str()), None),
             Claim::Group(name) => (None, Some(name.as_str())),
         };
-        let ttl_ms = lease.ttl_ms;
-        let keys = lease.keys;
         let holder = lease.holder.as_str();
-        let kind = resource.map_or("group", |_| "resource");
-        let name = resource.or(group).unwrap_or_default();
-        match args.output.output {
-            Output::Json => {
-                out.object(&LeaseLine { lease: JsonId(lease.lease), resource, group, holder, ttl_ms, keys })?
-            }
-            Output::Text => out.line(format!(
-                "{}: {kind} {}, held by {}, TTL {} s, {keys} keys",
-                lease.lease,
-                escaped(name.as_bytes()),
-                escaped(holder.as_bytes()),
-                f64::from(ttl_ms) / 1000.0
-            ))?,
+        LeaseLine {
+            lease: JsonId(lease.lease),
+            resource,
+            group,
+            holder,
+            ttl_ms: lease.ttl_ms,
+            keys: lease.keys,
         }
-    }
-    out.flush()?;
+    }));
+    args.output.print_table(&["lease", "kind", "name", "holder", "TTL", "keys"], &lines, |line| {
+        vec![
+            line.lease.0.to_string(),
+            line.resource.map_or("group", |_| "resource").into(),
+            or_dash(line.resource.or(line.group)),
+            line.holder.into(),
+            format!("{} s", f64::from(line.ttl_ms) / 1000.0),
+            line.keys.to_string(),
+        ]
+    })?;
     Ok(Exit::Success)
 }
 
 fn list_tasks(args: &TasksArgs) -> Result<Exit, Failure> {
     let group = consistent_core(&args.cluster)?.group(args.group.as_str()).wait().map_err(to_failure)?;
     let group = group.ok_or_else(|| Failure::failed(format!("there is no task group {:?}", args.group)))?;
-    let mut out = Printer::new();
-    for (number, task) in (0u32..).zip(&group.tasks) {
-        let lease = (task.lease != 0).then_some(task.lease);
-        let fence = format!("{}#{number}:{}", args.group, task.token);
-        match (args.output.output, lease) {
-            (Output::Json, _) => {
-                out.object(&TaskLine {
-                    task: number,
-                    lease: lease.map(JsonId),
-                    fence,
-                    release_requested: task.release_requested,
-                })?;
-            }
-            (Output::Text, Some(lease)) => {
-                out.line(format!("task {number}: lease {lease}, fence {fence}"))?
-            }
-            (Output::Text, None) => out.line(format!("task {number}: unassigned"))?,
-        }
-    }
-    out.flush()?;
+    let lines = Vec::from_iter((0u32..).zip(&group.tasks).map(|(number, task)| TaskLine {
+        task: number,
+        lease: (task.lease != 0).then_some(JsonId(task.lease)),
+        fence: format!("{}#{number}:{}", args.group, task.token),
+        release_requested: task.release_requested,
+    }));
+    args.output.print_table(&["task", "lease", "fence"], &lines, |line| {
+        let lease = line.lease.map(|JsonId(lease)| lease);
+        vec![line.task.to_string(), or_dash(lease), or_dash(lease.map(|_| &line.fence))]
+    })?;
     Ok(Exit::Success)
 }
 

@@ -1,5 +1,7 @@
 //! `tidelog log`: creates, changes, describes, trims, seals and deletes logs.
 
+mod topic_configs;
+
 use super::CommonArgs;
 use super::confirmation::{Confirmation, DestructiveArgs};
 use super::cursor::CursorLine;
@@ -7,16 +9,18 @@ use super::fence::{AuthorityArgs, failure_with_hint, is_held_for_backup};
 use super::lookup::{CORE_TIMEOUT, NamedPartition, look_up_partition, open_log};
 use crate::failure::{Exit, Failure, allow_closed_stdout};
 use crate::flag::{self, Limit};
-use crate::output::{JsonId, count, human_size};
+use crate::output::{JsonId, count, escaped, human_size};
 use serde::Serialize;
 use std::num::NonZeroU64;
 use std::time::Duration;
 use tidelog::logs::{LogChange, LogInfo};
 use tidelog::writes::Authority;
-use tidelog::{Cluster, Error, Log, LogOptions};
-use tidelog_metadata::Properties;
+use tidelog::{Cluster, Error, Log, LogOptions, Pending};
+use tidelog_kafka::ConfigEdit;
+use tidelog_metadata::{Command as CoreCommand, LogRejection, Properties};
 use tidelog_types::limits::{PARTITIONS_MAX, PAYLOAD_BYTES_MAX, VOTERS_MAX};
-use tidelog_types::{CursorName, LogName, LogSettings, Offset, OffsetAndEpoch, Suspended};
+use tidelog_types::{CursorName, LogId, LogName, LogSettings, Offset, OffsetAndEpoch, Suspended};
+use topic_configs::{TopicConfigArgs, combine};
 
 pub(crate) const EXAMPLES: &str = "Examples:
   tidelog log create orders --partitions 4 --cluster 127.0.0.1:7101
@@ -29,6 +33,7 @@ Write to a log with `tidelog append NAME`, and read it with `tidelog read NAME` 
 const CREATE_EXAMPLES: &str = "Examples:
   tidelog log create region-7 --cluster 127.0.0.1:7101
   tidelog log create clicks --partitions 8 --retention-age 7d --cluster 127.0.0.1:7101
+  tidelog log create profiles --partitions 6 --config cleanup.policy=compact --cluster 127.0.0.1:7101
 
 By default, a log retains its records until you remove them with `tidelog log trim`. Size limits apply to each \
 partition separately, and count the data as it is stored. If the log already exists, the command \
@@ -40,6 +45,7 @@ const ALTER_EXAMPLES: &str = "Examples:
   tidelog log create visits --cluster 127.0.0.1:7101
   tidelog log alter visits --retention-age 1d --quota 100GB --cluster 127.0.0.1:7101
   tidelog log alter visits --retention-age none --quota none --cluster 127.0.0.1:7101
+  tidelog log alter visits --config cleanup.policy=compact --dry-run --cluster 127.0.0.1:7101
 
 Settings that you do not pass keep their values, and `none` removes a limit. The command returns when every \
 partition has committed the new settings. Replicas are added or removed in the background.
@@ -67,6 +73,7 @@ If the log requires fencing tokens, or a client has acquired the partition's exc
 --force. When an admin passes --force, the trim also removes records that are being retained for a backup.";
 const SEAL_EXAMPLES: &str = "Examples:
   tidelog log create region-7 --cluster 127.0.0.1:7101
+  tidelog log seal region-7 --dry-run --cluster 127.0.0.1:7101
   tidelog log seal region-7 --cluster 127.0.0.1:7101
 
 Sealing cannot be undone. A sealed log rejects all appends, but it can still be read, trimmed and deleted. If the \
@@ -132,12 +139,14 @@ pub(crate) struct SettingsArgs {
     #[command(flatten)]
     log: NameArgs,
     /// Number of partitions. It can be increased later, but never decreased. Default for a new log: 1
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=PARTITIONS_MAX as i64))]
+    #[arg(short, long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=PARTITIONS_MAX as i64))]
     partitions: Option<u32>,
     /// Number of replicas of each partition (the replication factor). Default for a new log: 3, or the cluster's
     /// initial replication factor if that is higher, but at most one for each host
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=VOTERS_MAX as i64))]
+    #[arg(short, long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=VOTERS_MAX as i64))]
     replicas: Option<u32>,
+    #[command(flatten)]
+    topic_configs: TopicConfigArgs,
     /// Remove records that are older than this, such as 12h or 7d. Default for a new log: none
     #[arg(long, value_name = "DURATION|none", value_parser = flag::duration_limit)]
     retention_age: Option<Limit<Duration>>,
@@ -167,6 +176,13 @@ pub(crate) struct SettingsArgs {
 pub(crate) struct AlterArgs {
     #[command(flatten)]
     settings: SettingsArgs,
+    /// Give a topic config Kafka's default value again, which for retention.ms is 7 days. The flag can be repeated
+    #[arg(long, value_name = "KEY")]
+    reset_config: Vec<String>,
+    /// Show the settings that the log would have, and change nothing. The cluster may still reject the change, for
+    /// example if it has too few nodes
+    #[arg(long)]
+    dry_run: bool,
     /// Resume retention after a restore or a recovery has suspended it. Records that have expired in the meantime are
     /// removed at once
     #[arg(long, help_heading = "Advanced")]
@@ -312,6 +328,9 @@ pub(crate) struct SealArgs {
     log: NameArgs,
     #[command(flatten)]
     authority: AuthorityArgs,
+    /// Show where each partition would end, and change nothing
+    #[arg(long)]
+    dry_run: bool,
 }
 
 /// The JSON form of a log.
@@ -327,6 +346,8 @@ struct LogLine<'a> {
     /// Whether the log is compacted by key. The JSON output shows that among the properties.
     #[serde(skip)]
     is_compacted: bool,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    dry_run: bool,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     partitions: Vec<PartitionLine>,
 }
@@ -373,6 +394,7 @@ impl LogLine<'_> {
             settings: Settings { replicas: info.replicas, enforced: info.settings },
             properties: &info.properties,
             is_compacted: info.is_compacted(),
+            dry_run: false,
             partitions: Vec::new(),
         }
     }
@@ -380,13 +402,21 @@ impl LogLine<'_> {
     fn describe(&self) -> String {
         let partitions = count(self.partition_count.into(), "partition");
         let replicas = count(self.settings.replicas.into(), "replica");
+        format!("{}: {partitions}, {replicas}, {}", self.name, self.settings_text())
+    }
+
+    fn settings_text(&self) -> String {
         let compact = if self.is_compacted { ", compacted by key" } else { "" };
         let deleting = if self.state == "deleting" { ", being deleted" } else { "" };
-        format!(
-            "{}: {partitions}, {replicas}, {}{compact}{deleting}",
-            self.name,
-            describe_settings(&self.settings.enforced)
-        )
+        format!("{}{compact}{deleting}", describe_settings(&self.settings.enforced))
+    }
+
+    /// Returns one line, which begins with a line break, for each topic config that is stored as a property.
+    fn configs_text(&self) -> String {
+        let configs = self.properties.iter().filter(|(name, _)| *name != LogInfo::TOPIC_ID);
+        configs
+            .map(|(name, value)| format!("\n  {}", escaped(format!("{name}={value}").as_bytes())))
+            .collect()
     }
 }
 
@@ -508,38 +538,116 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
     })
 }
 
+/// The output of `log create`.
+#[derive(Serialize)]
+struct CreatedLine<'a> {
+    #[serde(flatten)]
+    log: &'a LogLine<'a>,
+    /// Whether the log is new. Otherwise the command's flags were not applied.
+    created: bool,
+}
+
 fn create(args: &SettingsArgs) -> Result<Exit, Failure> {
     let NameArgs { name, common } = &args.log;
-    let log = common.connect()?.create_log(name.as_str(), args.options()).wait();
-    let log = log.map_err(args.log.failure_to("create"))?;
+    let edit = args.topic_configs.edit(name, &[])?;
+    let topic = edit.map(|edit| combine(None, &args.change(), &edit)).transpose()?;
+    let cluster = common.connect()?;
+    let mut is_new_topic = false;
+    if let Some((spec, properties)) = topic {
+        let log = LogId(cluster.backend().clock().unique_id());
+        let placement_nodes = Default::default();
+        let command =
+            CoreCommand::CreateTopic { log, name: name.to_string(), spec, placement_nodes, properties };
+        is_new_topic = match execute(&cluster, command) {
+            Ok(()) => true,
+            Err(Error::Log(LogRejection::Exists { .. })) => false,
+            Err(error) => return Err(args.log.failure_to("create")(error)),
+        };
+    }
+    let log = match is_new_topic {
+        true => cluster.open_log(name.as_str()),
+        false => cluster.create_log(name.as_str(), args.options()),
+    };
+    let log = log.wait().map_err(args.log.failure_to("create"))?;
     args.apply_wait_for_backup(&log)?;
     let line = LogLine::of(log.info());
-    let outcome = if log.is_new() { "created" } else { "already exists, and keeps these settings:" };
-    common.print(&line, || format!("{outcome} {}{}", line.describe(), args.backup_note()))?;
+    let is_new = is_new_topic || log.is_new();
+    let outcome = if is_new { "created" } else { "already exists, and keeps these settings:" };
+    common.print(&CreatedLine { log: &line, created: is_new }, || {
+        format!("{outcome} {}{}{}", line.describe(), args.backup_note(), line.configs_text())
+    })?;
     Ok(Exit::Success)
 }
 
-fn alter(AlterArgs { settings: args, resume_retention, force }: &AlterArgs) -> Result<Exit, Failure> {
+/// Executes a command that the library's handles have no method for, and waits until the log's partitions enforce it.
+fn execute(cluster: &Cluster, command: CoreCommand) -> Result<(), Error> {
+    let cluster = cluster.clone();
+    Pending::from_future(async move { cluster.execute_log_command(command).await.map(drop) }).wait()
+}
+
+fn alter(alter_args: &AlterArgs) -> Result<Exit, Failure> {
+    let AlterArgs { settings: args, reset_config, dry_run, resume_retention, force } = alter_args;
     let change = if *resume_retention { args.change().resume_retention() } else { args.change() };
     let change = if *force { change.force() } else { change };
     let NameArgs { name, common } = &args.log;
-    if change == LogChange::new() && args.wait_for_backup.is_none() {
+    let edit = args.topic_configs.edit(name, reset_config)?;
+    if change == LogChange::new() && edit.is_none() && args.wait_for_backup.is_none() {
         return Err(Failure::usage("nothing to change: pass a setting, such as --retention-age 24h"));
     }
-    let log = common.connect()?.alter_log(name.as_str(), change).wait();
-    let log = log.map_err(args.log.failure_to("alter"))?;
+    let cluster = common.connect()?;
+    let to_failure = args.log.failure_to("alter");
+    if *dry_run || edit.is_some() {
+        let log = cluster.open_log(name.as_str()).wait().map_err(&to_failure)?;
+        let (altered, partition_count) = preview(log.info(), &change, &edit.unwrap_or_default())?;
+        if *dry_run {
+            let line = LogLine { partition_count, dry_run: true, ..LogLine::of(&altered) };
+            let text = || {
+                format!(
+                    "dry run: would alter {}{}{}",
+                    line.describe(),
+                    args.backup_note(),
+                    line.configs_text()
+                )
+            };
+            return common.print(&line, text).map(|()| Exit::Success);
+        }
+        // The topic configs come first, because the cleanup policy decides whether a retention is allowed.
+        let LogInfo { id, version, settings, properties, .. } = altered;
+        let command = CoreCommand::AlterTopic { log: id, expected: version, settings, properties };
+        execute(&cluster, command).map_err(&to_failure)?;
+    }
+    let log = cluster.alter_log(name.as_str(), change).wait().map_err(&to_failure)?;
     args.apply_wait_for_backup(&log)?;
     let line = LogLine::of(log.info());
-    common.print(&line, || format!("altered {}{}", line.describe(), args.backup_note()))?;
+    common.print(&line, || {
+        format!("altered {}{}{}", line.describe(), args.backup_note(), line.configs_text())
+    })?;
     Ok(Exit::Success)
+}
+
+/// Returns a log as it would be after `log alter`, and its number of partitions.
+fn preview(log: &LogInfo, change: &LogChange, edit: &ConfigEdit) -> Result<(LogInfo, u32), Failure> {
+    let (spec, properties) = combine(Some(log), change, edit)?;
+    if spec.partitions < log.partitions.len() {
+        let partitions = count(log.partitions.len().into(), "partition");
+        return Err(Failure::failed(format!(
+            "the log {} has {partitions}, and none can be removed",
+            log.name
+        )));
+    }
+    let replicas = spec.replicas.unwrap_or(log.replicas);
+    Ok((LogInfo { settings: spec.settings, replicas, properties, ..log.clone() }, spec.partitions))
 }
 
 fn list(args: &CommonArgs) -> Result<Exit, Failure> {
     let logs = args.connect()?.list_logs().wait();
-    for info in logs.map_err(|error| Failure::failed(format!("cannot list the logs: {error}")))? {
-        let line = LogLine::of(&info);
-        args.print(&line, || line.describe())?;
-    }
+    let logs = logs.map_err(|error| Failure::failed(format!("cannot list the logs: {error}")))?;
+    let lines = Vec::from_iter(logs.iter().map(LogLine::of));
+    args.output.print_table(&["log", "partitions", "replicas", "settings"], &lines, |line| {
+        let [partitions, replicas] =
+            [line.partition_count, line.settings.replicas].map(|count| count.to_string());
+        vec![line.name.into(), partitions, replicas, line.settings_text()]
+    })?;
     Ok(Exit::Success)
 }
 
@@ -548,7 +656,7 @@ fn describe(args: &NameArgs) -> Result<Exit, Failure> {
     let partitions = describe_partitions(&log).map_err(args.failure_to("describe"))?;
     let line = LogLine { partitions, ..LogLine::of(log.info()) };
     args.common.print(&line, || {
-        let header = [line.describe(), format!("id {}", line.id)];
+        let header = [line.describe() + &line.configs_text(), format!("id {}", line.id)];
         header
             .into_iter()
             .chain(line.partitions.iter().map(PartitionLine::describe))
@@ -597,7 +705,10 @@ fn trim(args: &TrimArgs) -> Result<Exit, Failure> {
 }
 
 /// Seals a log, and reports each partition.
-fn seal(SealArgs { log: args, authority }: &SealArgs) -> Result<Exit, Failure> {
+fn seal(SealArgs { log: args, authority, dry_run }: &SealArgs) -> Result<Exit, Failure> {
+    if *dry_run {
+        return preview_seal(args);
+    }
     let name = &args.name;
     let mut sealed_count = 0;
     let mut failures = Vec::new();
@@ -626,6 +737,20 @@ fn seal(SealArgs { log: args, authority }: &SealArgs) -> Result<Exit, Failure> {
         args.common
             .output
             .print_summary(format!("all {sealed_count} partitions of the log {name} are sealed"))?;
+    }
+    Ok(Exit::Success)
+}
+
+fn preview_seal(args: &NameArgs) -> Result<Exit, Failure> {
+    let name = &args.name;
+    let partitions = args.open()?.describe().wait().and_then(|partitions| partitions.all());
+    for (number, description) in partitions.map_err(args.failure_to("describe"))?.iter().enumerate() {
+        let end = description.bounds.end;
+        let json = serde_json::json!({ "log": name, "partition": number, "end": end, "dry_run": true });
+        let verb = if description.bounds.sealed { "is already" } else { "would be" };
+        args.common.print(&json, || {
+            format!("dry run: partition {number} of the log {name} {verb} sealed at offset {end}")
+        })?;
     }
     Ok(Exit::Success)
 }

@@ -10,6 +10,7 @@ use crate::flag;
 use crate::output::count;
 use std::time::Duration;
 use tidelog::{Cluster, Error, Log, Partition};
+use tidelog_kafka::partition_of_key;
 use tidelog_types::limits::PARTITIONS_MAX;
 use tidelog_types::{LogName, PartitionId};
 
@@ -41,9 +42,9 @@ pub(crate) struct PartitionArgs {
     /// Partition number within the log, counted from 0. Default: 0
     #[arg(long, value_name = "PARTITION", value_parser = flag::partition)]
     pub(crate) partition: Option<u64>,
-    /// Select the partition by routing key instead of by number. Records with the same key go to the same partition
+    /// Select the partition that the Rust library chooses for this routing key. The key is not stored
     #[arg(long, value_name = "KEY", conflicts_with = "partition")]
-    pub(crate) key: Option<String>,
+    routing_key: Option<String>,
 }
 
 /// A partition, together with the log name and partition number by which the user knows it.
@@ -57,6 +58,8 @@ pub(crate) struct NamedPartition {
     pub(crate) uses_cached_catalog: bool,
     /// The number of partitions of the log, or `None` if the partition was addressed by its id.
     pub(crate) partition_count: Option<u32>,
+    /// Whether the log is known to be compacted by key.
+    pub(crate) is_compacted: bool,
 }
 
 impl std::fmt::Display for NamedPartition {
@@ -69,13 +72,24 @@ impl std::fmt::Display for NamedPartition {
 }
 
 impl PartitionArgs {
-    /// Returns the name of the log, unless `--partition` or `--key` chooses one of its partitions.
+    /// Returns the name of the log, unless `--partition` or `--routing-key` chooses one of its partitions.
     pub(crate) fn whole_log(&self) -> Option<LogName> {
-        (self.partition.is_none() && self.key.is_none()).then(|| self.log.name())
+        (self.partition.is_none() && self.routing_key.is_none()).then(|| self.log.name())
     }
 
     /// Finds the chosen partition, or else partition 0.
     pub(crate) fn find(&self, cluster: &Cluster, timeout: Duration) -> Result<NamedPartition, Failure> {
+        self.find_for_key(cluster, None, timeout)
+    }
+
+    /// Like [`Self::find`], but `record_key` chooses the partition as in Kafka, unless a flag does.
+    pub(crate) fn find_for_key(
+        &self,
+        cluster: &Cluster,
+        record_key: Option<&str>,
+        timeout: Duration,
+    ) -> Result<NamedPartition, Failure> {
+        let record_key = record_key.filter(|_| self.partition.is_none());
         let name = self.log.name();
         let number = self.partition.unwrap_or(0);
         let by_id = |cluster: &Cluster, uses_cached_catalog| NamedPartition {
@@ -84,6 +98,7 @@ impl PartitionArgs {
             partition: cluster.partition_by_id(PartitionId(number)),
             uses_cached_catalog,
             partition_count: None,
+            is_compacted: false,
         };
         // No log has this many partitions, so the number is a partition id: that of the consistent core, or of a
         // partition whose log no longer exists.
@@ -92,10 +107,15 @@ impl PartitionArgs {
         }
         // The ids of the default log's partitions equal their numbers, so they can be addressed even if no node can
         // resolve the log's name.
-        let can_address_by_id = name.as_str() == LogName::DEFAULT && self.key.is_none();
+        let can_address_by_id =
+            name.as_str() == LogName::DEFAULT && self.routing_key.is_none() && record_key.is_none();
         match open_log(cluster, &name, if can_address_by_id { timeout.min(CORE_TIMEOUT) } else { timeout }) {
             Ok(log) => {
-                let number = self.key.as_ref().map_or(number, |key| log.number_for(key).into());
+                let number = match (&self.routing_key, record_key) {
+                    (Some(key), _) => log.number_for(key).into(),
+                    (None, Some(key)) => partition_of_key(key.as_bytes(), log.partition_count()).into(),
+                    (None, None) => number,
+                };
                 look_up_partition(cluster, &log, &name, number, timeout)
             }
             Err(error)
@@ -108,18 +128,18 @@ impl PartitionArgs {
     }
 }
 
-/// Labels a partition for operators with its id, followed by its log and number unless the id already implies them.
+/// Labels a partition for operators with its log and number, unless they are unknown or its id is that number.
 pub(crate) fn partition_label(id: u64, log: &str, number: u32) -> String {
     match id < PARTITIONS_MAX || log.is_empty() {
         true => format!("partition {}", PartitionId(id)),
-        false => format!("partition {id} ({log}/{number})"),
+        false => format!("partition {log}/{number}"),
     }
 }
 
 /// Opens a log, falling back to a cached catalog. Partitions stay available without the consistent core, so a core that
 /// has lost its quorum must not stop the command.
 pub(super) fn open_log(cluster: &Cluster, name: &LogName, timeout: Duration) -> Result<Log, Error> {
-    match cluster.open_log(name.as_str()).wait_timeout(timeout.min(CORE_TIMEOUT)) {
+    let result = match cluster.open_log(name.as_str()).wait_timeout(timeout.min(CORE_TIMEOUT)) {
         definitive_result @ (Ok(_) | Err(Error::NoSuchLog { .. })) => definitive_result,
         Err(error) if error.is_denied() => Err(error),
         // Wait a little longer, so that the client's own timeout fires first, because its error includes the nodes'
@@ -127,7 +147,8 @@ pub(super) fn open_log(cluster: &Cluster, name: &LogName, timeout: Duration) -> 
         Err(_) => cluster
             .open_log_cached(name.as_str())
             .wait_timeout(timeout.saturating_add(timeout / 10 + CORE_TIMEOUT)),
-    }
+    };
+    result.inspect(|log| crate::partition_names::remember(log.info()))
 }
 
 /// Looks up a partition of a log that may come from a cached catalog. The log may have gained partitions since then, so
@@ -162,5 +183,6 @@ pub(super) fn partition_in(log: &Log, name: &LogName, number: u64) -> Result<Nam
         partition,
         uses_cached_catalog: log.uses_cached_catalog(),
         partition_count: Some(log.partition_count()),
+        is_compacted: log.info().is_compacted(),
     })
 }

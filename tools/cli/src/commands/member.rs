@@ -154,7 +154,7 @@ struct CommandOutput {
 /// Reports that the consistent core has executed a command: `text` for text output, or the version of the partition map
 /// for JSON.
 fn print_done(output: &OutputArgs, map_version: u64, text: &str) -> Result<Exit, Failure> {
-    output.print(&CommandOutput { map_version }, text)?;
+    output.print(&CommandOutput { map_version }, crate::partition_names::fill_in(text))?;
     Ok(Exit::Success)
 }
 
@@ -175,6 +175,7 @@ impl MembersClient<'_> {
     /// Returns the names of the logs. They only make the output more readable, so an error yields an empty map.
     fn log_names(&self) -> BTreeMap<LogId, String> {
         let logs = self.client.cluster().list_logs().wait_timeout(CACHED_CATALOG_TIMEOUT).unwrap_or_default();
+        logs.iter().for_each(crate::partition_names::remember);
         logs.into_iter().map(|log| (log.id, log.name)).collect()
     }
 

@@ -3,6 +3,7 @@
 
 pub(crate) mod access;
 pub(crate) mod append;
+mod append_keys;
 mod append_window;
 pub(crate) mod backup;
 pub(crate) mod bench;

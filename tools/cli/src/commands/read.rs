@@ -22,18 +22,20 @@ use tidelog_types::{NodeId, Offset};
 pub(crate) const READ_EXAMPLES: &str = "Examples:
   tidelog read default --cluster 127.0.0.1:7101
   tidelog read default --last 10 --timestamps --cluster 127.0.0.1:7101
+  tidelog read default --print-keys --print-headers --cluster 127.0.0.1:7101
+  tidelog read default --key district-7 --cluster 127.0.0.1:7101
   tidelog read default --from 2026-03-01T12:00:00Z --cluster 127.0.0.1:7101
   tidelog read default --partition 0 --from 0 --to 200 --output json --cluster 127.0.0.1:7101
   tidelog read default --partition 0 --node 2 --framing length --cluster 127.0.0.1:7101 > copy
 
-The command prints all partitions of LOG, one after the other, unless --partition or --key chooses one. Offsets count within a \
-partition, so they need that choice. Without the argument LOG, the command reads only partition 0.
+The command prints all partitions of LOG, one after the other, unless --partition or --routing-key chooses one. \
+Offsets count within a partition, so they need that choice. Without LOG, it reads the log `default`.
 
 Without --from or --last, it starts at the oldest retained record. It exits after the last committed record. To \
 wait for new records, use `tidelog tail`.
 
 On a terminal, bytes that are not printable text are escaped; a file or a pipe gets the raw bytes. With --output \
-json, payloads are encoded in base64.";
+json, payloads, keys and the values of headers are encoded in base64.";
 
 /// The maximum number of bytes requested per page.
 const PAGE_BYTES_MAX: u32 = 2 << 20;
@@ -127,6 +129,16 @@ pub(crate) struct PrintArgs {
     /// Prefix each line with the record's timestamp, its partition if all are read, and its offset
     #[arg(long, conflicts_with = "framing")]
     timestamps: bool,
+    /// Print each record's key and a tab before its value. A missing key, and the value of a tombstone, are shown as
+    /// null
+    #[arg(long, conflicts_with = "framing")]
+    print_keys: bool,
+    /// Print each record's headers, as NAME=VALUE separated by commas, and a tab before its value
+    #[arg(long, conflicts_with = "framing")]
+    print_headers: bool,
+    /// Print only the records that have this key
+    #[arg(short, long, value_name = "KEY")]
+    key: Option<String>,
     #[command(flatten)]
     output: OutputArgs,
 }
@@ -145,18 +157,40 @@ impl PrintArgs {
         partition: u64,
         record: &Record,
     ) -> std::io::Result<()> {
-        if self.is_json() {
+        let key = record.kafka.as_ref().and_then(|kafka| kafka.key.as_deref());
+        if self.key.as_ref().is_some_and(|requested| Some(requested.as_bytes()) != key) {
+            Ok(())
+        } else if self.is_json() {
             out.object(&InPartition { partition, line: RecordLine::of(record) })
         } else if self.timestamps {
             let partition = if selection.is_whole_log() { format!("{partition} ") } else { String::new() };
             let time = iso_time(record.timestamp.get());
-            let payload = escaped(&record.payload);
-            out.line(format_args!("{time} {partition}{} {payload}", record.offset))
-        } else if out.is_terminal() {
-            out.line(escaped(&record.payload))
+            out.line(format_args!("{time} {partition}{} {}", record.offset, self.text_of(record)))
+        } else if self.print_keys || self.print_headers || out.is_terminal() {
+            out.line(self.text_of(record))
         } else {
             framing::write(out.writer(), framing, &record.payload)
         }
+    }
+
+    /// Renders the key, the headers and the value as one line, as far as the flags request them.
+    fn text_of(&self, record: &Record) -> String {
+        let kafka = record.kafka.as_deref();
+        // Only the value may contain a tab, because it is the last column.
+        let column =
+            |bytes: Option<&[u8]>| bytes.map_or("null".into(), |bytes| escaped(bytes).replace('\t', r"\t"));
+        let mut columns = Vec::new();
+        if self.print_keys {
+            columns.push(column(kafka.and_then(|kafka| kafka.key.as_deref())));
+        }
+        if self.print_headers {
+            let headers = kafka.into_iter().flat_map(|kafka| kafka.headers());
+            let headers = headers.map(|(name, value)| format!("{}={}", column(Some(name)), column(value)));
+            columns.push(Vec::from_iter(headers).join(","));
+        }
+        let shows_tombstone = self.print_keys && kafka.is_some_and(|kafka| kafka.value.is_none());
+        columns.push(if shows_tombstone { column(None) } else { escaped(&record.payload) });
+        columns.join("\t")
     }
 }
 

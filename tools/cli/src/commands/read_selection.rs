@@ -55,7 +55,7 @@ impl ReadSelection {
         let log = &first.log;
         let count = self.partitions.len();
         Err(Failure::usage(format!("{flag} applies to one partition, but the log {log} has {count}"))
-            .advise(format!("choose one with --partition (0 to {}) or --key", count - 1)))
+            .advise(format!("choose one with --partition (0 to {}) or --routing-key", count - 1)))
     }
 
     /// Adds the partitions that the log has gained since the last call, and returns them. This does not block, because

@@ -153,6 +153,7 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
     let state_machines = super::bench::state_machines(args.bench_state_machine);
     let engine = tidelog::open_with(config, state_machines).wait().map_err(Failure::failed)?;
     let recovered_ms = u64::try_from(crate::clock::now().since(started_at).as_millis()).unwrap_or(u64::MAX);
+    crate::partition_names::follow(&engine);
     stop_handler.register(&engine);
     crate::systemd::supervise(engine.clone())?;
     let ready = engine.ready().clone();

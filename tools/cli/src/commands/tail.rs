@@ -25,10 +25,12 @@ use tidelog_types::{Monotonic, NodeId, Offset};
 pub(crate) const EXAMPLES: &str = "Examples:
   tidelog tail default --cluster 127.0.0.1:7101
   tidelog tail default --from 1h --timestamps --cluster 127.0.0.1:7101
+  tidelog tail default --print-keys --cluster 127.0.0.1:7101
   tidelog tail default --partition 0 --from first --output json --cluster 127.0.0.1:7101
 
-The command follows all partitions of LOG, including those that are added later, unless --partition or --key chooses one. Records \
-keep their order only within a partition. Without the argument LOG, the command follows only partition 0.
+The command follows all partitions of LOG, including those that are added later, unless --partition or \
+--routing-key chooses one. Records keep their order only within a partition. Without LOG, it follows the log \
+`default`.
 
 Without --from or --last, the command prints only new records. It fails if --from is past the end of the partition.
 

@@ -6,8 +6,8 @@ use super::ClusterArgs;
 use super::enforcement::EnforcementArgs;
 use crate::failure::{Exit, Failure, allow_closed_stdout};
 use crate::flag;
-use crate::output::{OutputArgs, count};
-use serde_json::json;
+use crate::output::OutputArgs;
+use serde::Serialize;
 use std::io::{IsTerminal, Read};
 use std::path::{Path, PathBuf};
 use tidelog_kafka::sasl::verifier_of_password;
@@ -115,20 +115,37 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
         }
         Command::List(ListArgs { cluster, output }) => {
             let users = users(&cluster.connect()?)?;
-            let printed = users.iter().try_for_each(|UserView { name, mechanisms }| {
-                let json = mechanisms
-                    .iter()
-                    .map(|(it, iterations)| json!({ "mechanism": it.name(), "iterations": iterations }));
-                let text =
-                    Vec::from_iter(mechanisms.iter().map(|(mechanism, _)| mechanism.name())).join(", ");
-                output.print(
-                    &json!({ "name": name, "credentials": Vec::from_iter(json) }),
-                    format!("{name}: {text}"),
-                )
+            let lines = Vec::from_iter(users.iter().map(UserLine::of));
+            let printed = output.print_table(&["user", "mechanisms"], &lines, |line| {
+                let mechanisms =
+                    Vec::from_iter(line.credentials.iter().map(|credential| credential.mechanism));
+                vec![line.name.into(), mechanisms.join(", ")]
             });
-            let printed = printed.and_then(|()| output.print_summary(count(users.len() as u64, "user")));
             allow_closed_stdout(printed.map(|()| Exit::Success).map_err(Failure::from))
         }
+    }
+}
+
+/// One line of `tidelog user list`.
+#[derive(Serialize)]
+struct UserLine<'a> {
+    name: &'a str,
+    credentials: Vec<CredentialLine>,
+}
+
+#[derive(Serialize)]
+struct CredentialLine {
+    mechanism: &'static str,
+    iterations: u32,
+}
+
+impl UserLine<'_> {
+    fn of(user: &UserView) -> UserLine<'_> {
+        let credentials = user
+            .mechanisms
+            .iter()
+            .map(|&(mechanism, iterations)| CredentialLine { mechanism: mechanism.name(), iterations });
+        UserLine { name: &user.name, credentials: credentials.collect() }
     }
 }
 

@@ -12,6 +12,7 @@ mod connecting;
 mod hosts;
 
 mod docs;
+mod kafka_work;
 mod logs;
 mod mistakes;
 mod monitoring;

@@ -14,8 +14,8 @@ fn each_step_of_replacement_names_next_one() {
         |line, text| wait_for(text, || Some(run(line).stdout).filter(|output| output.contains(text)));
     run("log create orders").assert_success();
     wait_printed("node replace 2", "nothing to replace");
-    wait_printed("node replace 3 --dry-run", "(orders/0): voters");
-    wait_printed("partition transfer-leader orders/0 --dry-run", "(orders/0): node");
+    wait_printed("node replace 3 --dry-run", "partition orders/0: voters");
+    wait_printed("partition transfer-leader orders/0 --dry-run", "partition orders/0: node");
 
     cluster.wipe(3);
     run("node replace 3 --timeout 1s").assert_failure(1, &["node 3 is not running", "--config FILE --join"]);

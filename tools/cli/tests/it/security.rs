@@ -102,6 +102,15 @@ fn permissions_are_granted_enforced_audited_and_revoked() {
     );
     assert_eq!(run_as("shop", "append").code, 0);
     assert_output(&run_as("shop", "read"), 0, "record");
+    assert_eq!(run_as("shop", "append --key k").code, 0);
+    assert_output(&run_as("admin", "log create other"), 0, "created");
+    assert_output(&run_as("admin", "acl grant shop read --log other --wait 60s"), 0, "has read");
+    assert_output(&run_as("shop", "append other --key k"), 1, "missing permission append");
+    assert_output(&run_as("shop", "log alter other -c segment.ms=1"), 1, "missing permission own");
+    // Not even a grant for all logs covers the log of the consumer groups.
+    assert_output(&run_as("admin", "acl grant other read,append,own --logs= --wait 60s"), 0, "has read");
+    assert_output(&run_without_certificate("pki issue client other --dir ."), 0, "wrote");
+    assert_output(&run_as("other", "group delete billing --yes"), 1, "only an admin");
     assert_output(&run_as("shop", "log seal default"), 1, "may not seal");
     // The audit log records both allowed and denied requests.
     node.wait_logged(&[
@@ -200,7 +209,7 @@ fn user_is_set_listed_audited_and_removed() {
 
     assert_output(&user("set shop", "\n"), 2, "must have one line with a password");
     assert_output(&user("set shop --wait 60s", "correct horse\n"), 0, "user shop has its new password");
-    assert_output(&user("list", ""), 0, "shop: SCRAM-SHA-256, SCRAM-SHA-512");
+    assert_output(&user("list", ""), 0, "shop  SCRAM-SHA-256, SCRAM-SHA-512");
     let mut connection = crate::clock::wait_for("a login", || log_in(&kafka, "shop", "correct horse"));
     assert!(log_in(&kafka, "shop", "wrong").is_none());
     node.wait_logged(&["change users", "PLAIN login of user", "failed: the password is wrong"]);

@@ -40,7 +40,7 @@ fn replicas_rebalance_as_nodes_join_and_leave() {
     // This client knows only the node that will leave.
     let client = Client::connect(ClientOptions::new(vec![cluster.address(2)])).expect("a client");
     let partition = client.cluster().open_log("default").wait().expect("a response").partition_for("a key");
-    let placement = &cluster.run_ok(&["partition", "explain", "--key", "a key"])[0];
+    let placement = &cluster.run_ok(&["partition", "explain", "--routing-key", "a key"])[0];
     assert_eq!(
         placement["partition"],
         partition.id().get(),

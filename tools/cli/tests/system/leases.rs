@@ -104,7 +104,7 @@ fn lease_run_passes_fence_and_propagates_exit_code() {
     };
     run(&["/nonexistent"]).assert_failure(1, &["cannot run /nonexistent"]);
     let script =
-        "$0 lease list | grep -q ^$TIDELOG_TOKEN: && echo a | $0 append --fence $TIDELOG_FENCE && exit 7";
+        "$0 lease list | grep -qw ^$TIDELOG_TOKEN && echo a | $0 append --fence $TIDELOG_FENCE && exit 7";
     assert_eq!(run(&["sh", "-c", script, TIDELOG_BIN]).code, 7);
     run(&[TIDELOG_BIN, "lease", "run", "job", "--", "true"]).assert_failure(1, &["is held by"]);
     assert!(cluster.run_ok(&["lease", "list"]).is_empty());

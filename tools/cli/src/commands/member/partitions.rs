@@ -17,7 +17,7 @@ use crate::commands::scope::{ScopeArgs, one_partition};
 use crate::failure::{Exit, Failure};
 use crate::logging;
 use crate::node_survey::reachable_statuses;
-use crate::output::{Output, OutputArgs, Printer, count, human_size};
+use crate::output::{Output, OutputArgs, Printer, count, human_size, or_dash};
 use crate::progress::{WaitIndicator, estimate_time_left};
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
@@ -50,7 +50,7 @@ learners receive the log but do not vote. `tidelog status --partitions` shows th
 also for the core.";
 const EXPLAIN_EXAMPLES: &str = "Examples:
   tidelog partition explain default/0 --cluster 127.0.0.1:7101
-  tidelog partition explain default --key customer-7 --cluster 127.0.0.1:7101
+  tidelog partition explain default --routing-key customer-7 --cluster 127.0.0.1:7101
 
 Shows why the partition is on its current nodes and not on others. For each node, it lists the host, the zone, the \
 number of replicas, the disk usage, whether the node is drained, and its rank in the partition's order of preference \
@@ -136,7 +136,7 @@ pub(crate) struct ExplainArgs {
     scope: ScopeArgs,
     /// Select the partition that this routing key maps to, in LOG or in the log `default`
     #[arg(long, value_name = "KEY")]
-    key: Option<String>,
+    routing_key: Option<String>,
     #[command(flatten)]
     cluster: ClusterArgs,
     #[command(flatten)]
@@ -304,9 +304,33 @@ impl PlacementLine {
         }
     }
 
+    const COLUMNS: [&str; 6] = ["partition", "id", "leader", "voters", "learners", "notes"];
+
+    fn cells(&self) -> Vec<String> {
+        vec![
+            format!("{}/{}", self.log, self.number),
+            self.partition.to_string(),
+            or_dash(self.leader),
+            format_nodes(&self.voters),
+            or_dash((!self.learners.is_empty()).then(|| format_nodes(&self.learners))),
+            self.notes().join("; "),
+        ]
+    }
+
     fn text(&self) -> String {
         let members = Members { voters: self.voters.clone(), learners: self.learners.clone() };
-        let moves = self.moves.as_ref().map_or(String::new(), |moves| {
+        let leader = self.leader.map_or(String::new(), |node| format!(", led by node {node}"));
+        let notes = String::from_iter(self.notes().iter().map(|note| format!("; {note}")));
+        format!(
+            "{}: {}{leader}{notes}",
+            partition_label(self.partition, &self.log, self.number),
+            members.text()
+        )
+    }
+
+    /// Describes the partition's state machine and its move, if it has them.
+    fn notes(&self) -> Vec<String> {
+        let moves = self.moves.as_ref().map(|moves| {
             let wait_text = match moves.waits_for_space.is_empty() {
                 true => String::new(),
                 false => format!("; waiting for disk space on node {}", format_nodes(&moves.waits_for_space)),
@@ -318,27 +342,19 @@ impl PlacementLine {
                 .remaining_bytes
                 .map_or(String::new(), |remaining| format!("; {} to copy{eta_text}", human_size(remaining)));
             format!(
-                "; moving to {}, because {}{wait_text}{remaining}",
+                "moving to {}, because {}{wait_text}{remaining}",
                 format_nodes(&moves.voters),
                 moves.reason
             )
         });
-        let leader = self.leader.map_or(String::new(), |node| format!(", led by node {node}"));
-        let state = match (self.state_machine, self.log_only_nodes.is_empty()) {
-            (false, _) => String::new(),
-            (true, true) => "; has a state machine".into(),
-            (true, false) => {
-                format!(
-                    "; has a state machine, which does not run on node {}",
-                    format_nodes(&self.log_only_nodes)
-                )
-            }
-        };
-        format!(
-            "{}: {}{leader}{state}{moves}",
-            partition_label(self.partition, &self.log, self.number),
-            members.text()
-        )
+        let state = self.state_machine.then(|| match self.log_only_nodes.is_empty() {
+            true => "has a state machine".into(),
+            false => format!(
+                "has a state machine, which does not run on node {}",
+                format_nodes(&self.log_only_nodes)
+            ),
+        });
+        state.into_iter().chain(moves).collect()
     }
 }
 
@@ -408,7 +424,7 @@ fn list(args: &ListArgs) -> Result<Exit, Failure> {
     let copy_work = if any_moving && args.moving { remaining_copy_work(&cluster) } else { BTreeMap::new() };
     views.retain(|view| !args.moving || view.move_request.is_some());
     let leaders = if views.is_empty() { BTreeMap::new() } else { fetch_leaders(&cluster) };
-    let mut out = Printer::new();
+    let mut lines = Vec::new();
     for view in &views {
         let mut line = PlacementLine::new(view, &logs, &full_nodes);
         line.leader = leaders.get(&line.partition).copied();
@@ -416,12 +432,9 @@ fn list(args: &ListArgs) -> Result<Exit, Failure> {
             (moves.remaining_bytes, moves.remaining_ms) =
                 (Some(*bytes), eta.map(|eta| eta.as_millis() as u64));
         }
-        match args.output.output {
-            Output::Json => out.object(&line)?,
-            Output::Text => out.line(line.text())?,
-        }
+        lines.push(line);
     }
-    out.flush()?;
+    args.output.print_table(&PlacementLine::COLUMNS, &lines, PlacementLine::cells)?;
     Ok(Exit::Success)
 }
 
@@ -728,14 +741,14 @@ fn candidates(
 }
 
 fn explain(args: &ExplainArgs) -> Result<Exit, Failure> {
-    if args.key.is_some() == args.scope.partition().is_some() {
-        return Err(Failure::usage("this command needs either one partition or --key")
-            .advise("write `orders/0`, or `orders --key KEY`"));
+    if args.routing_key.is_some() == args.scope.partition().is_some() {
+        return Err(Failure::usage("this command needs either one partition or --routing-key")
+            .advise("write `orders/0`, or `orders --routing-key KEY`"));
     }
     let cluster = MembersClient::connect(&args.cluster)?;
     let core = cluster.client.consistent_core();
     let views = core.partitions().wait().map_err(Failure::failed)?;
-    let partition = match &args.key {
+    let partition = match &args.routing_key {
         Some(key) => {
             let name = args.scope.log().cloned().unwrap_or_default();
             let log = open_log(&cluster.client.cluster(), &name, CACHED_CATALOG_TIMEOUT)
