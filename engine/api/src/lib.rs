@@ -145,8 +145,8 @@ pub mod public {
     pub mod status {
         pub use tidelog_protocol::{
             Alarm, AlarmKind, CorruptionStatus, FollowerStatus, Histogram, Metrics, NodeStatus,
-            PartitionStatus, PeerReport, QueueStatus, ReplicaCounts, ReplicaRole, ScrubStatus, ShardReport,
-            SlowBatchStatus, SnapshotProgress, Storage, Traffic, WaitStatus,
+            PartitionStatus, PeerReport, QueueStatus, ReplicaCounts, ReplicaRole, RequestReport, ScrubStatus,
+            ShardReport, SlowBatchStatus, SnapshotProgress, Storage, Traffic, WaitStatus,
         };
         pub use tidelog_types::PossibleLoss;
     }

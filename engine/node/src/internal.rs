@@ -36,6 +36,7 @@ pub mod engine {
     pub use crate::api::opening::{Prepared, prepare, prepare_without_network};
     pub use crate::api::service::Service;
     pub use crate::mailbox::forwarder::{Connect, NodeClient};
+    pub use crate::mailbox::handle_counters::Caller;
     pub use crate::mailbox::lifecycle::CatalogView;
     pub use crate::mailbox::watermarks::Watch;
     pub use crate::runtime::checks::startup_errors;

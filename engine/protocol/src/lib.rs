@@ -36,6 +36,7 @@ mod reason;
 mod reply;
 mod report;
 mod request;
+mod request_counts;
 mod results;
 mod routes;
 mod status;
@@ -55,6 +56,7 @@ pub use report::{Alarm, AlarmKind, Metrics, PeerReport, ReplicaCounts, ShardRepo
 pub use request::{
     Conditions, ConsistencyLevel, Export, Read, Request, Start, Until, WaitPolicy, Write, read_bounds,
 };
+pub use request_counts::{ErrorKind, RequestCounts, RequestKind, RequestReport, Via};
 pub use results::{IndexedResults, NoResult, NoResultReason, RecordResults, ResultBuffer};
 pub use routes::{Host, PartitionRoute, Routes};
 pub use status::{

@@ -1,6 +1,6 @@
 //! Per-shard metrics and alarms for operators. The number of metrics does not depend on the number of partitions.
 
-use crate::{Histogram, QueueStatus};
+use crate::{Histogram, QueueStatus, RequestReport};
 use serde::{Deserialize, Serialize};
 use tidelog_types::NodeId;
 
@@ -94,8 +94,8 @@ impl Metrics {
 
 /// The report that a shard publishes about once a second. Counters and histograms start when the node is opened.
 ///
-/// In a status that was sent over the network, reports omit the fields that serde skips, such as `peers`, `queues`,
-/// `alarms` and the request counts by kind.
+/// In a status that was sent over the network, reports omit the fields that serde skips, such as `peers`, `queues` and
+/// `alarms`.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
@@ -111,7 +111,7 @@ pub struct ShardReport {
     pub has_caught_up: bool,
     /// The counters and gauges that are updated on every event-loop tick.
     pub metrics: Metrics,
-    /// Counters of the shard's network connections.
+    /// Counters of the shard's requests and network connections.
     pub traffic: Traffic,
     /// Counts of the shard's replicas, by state.
     pub replicas: ReplicaCounts,
@@ -178,20 +178,13 @@ pub struct Storage {
     pub checkpoint_bytes: u64,
 }
 
-/// Counters of a shard's network connections. In-process requests from the embedding application are not included.
+/// Counters of a shard's requests and network connections.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
 pub struct Traffic {
-    /// Client requests, by kind.
-    #[serde(skip)]
-    pub requests: Vec<(&'static str, u64)>,
-    /// Errors returned to clients, by kind.
-    #[serde(skip)]
-    pub errors: Vec<(&'static str, u64)>,
-    /// Latency of acknowledged client appends, from the event-loop tick in which they arrived to the tick in which the
-    /// response was sent.
-    pub append_us: Histogram,
+    /// The requests of clients, for each way by which they can reach the shard.
+    pub requests: Vec<RequestReport>,
     /// Bytes of frames sent to peers.
     pub peer_sent_bytes: u64,
     /// Bytes received from peers.
@@ -213,6 +206,13 @@ pub struct Traffic {
     /// The 64 highest throttle counts, each as the client's name, the limit's name and the count.
     #[serde(skip)]
     pub top_throttled: Vec<(String, &'static str, u64)>,
+}
+
+impl Traffic {
+    /// The latency of all acknowledged appends, by whichever way they arrived.
+    pub fn append_us(&self) -> Histogram {
+        self.requests.iter().fold(Histogram::default(), |all, way| all.merged(&way.append_us))
+    }
 }
 
 /// Counts of a shard's replicas, including its replica of the consistent core. The shard scans 4,000 replicas per

@@ -12,7 +12,7 @@ use std::time::Duration;
 use tidelog_metadata::{PartitionMap, Query, QueryResponse};
 use tidelog_node::config::{Config, KafkaSection};
 use tidelog_node::embedded::{Leadership, Role};
-use tidelog_node::internal::engine::Handles;
+use tidelog_node::internal::engine::{Caller, Handles};
 use tidelog_node::{Cluster, Error, LocalReplica, NodeId, PartitionId};
 use tidelog_types::{Generation, Monotonic};
 
@@ -42,6 +42,8 @@ pub(crate) struct LocalNode {
     pub(crate) id: NodeId,
     /// Handles for the replicas on this node.
     pub(crate) handles: Handles,
+    /// The same handles for the appends and reads of clients, which count in the node's request metrics.
+    pub(crate) client_handles: Handles,
     /// A handle that, unlike `handles`, also reaches the other nodes.
     pub(crate) cluster: Cluster,
     pub(crate) time: Box<dyn Time>,
@@ -57,7 +59,18 @@ impl LocalNode {
         let options = config.kafka.clone();
         let data_dir = &config.node.data_dir;
         let data_dir = std::path::absolute(data_dir).as_ref().unwrap_or(data_dir).display().to_string();
-        LocalNode { id, handles, cluster, time, options, data_dir, hung_shards: AtomicU64::new(0) }
+        let client_handles = handles.for_caller(Caller::Kafka);
+        let handles = handles.for_caller(Caller::Node);
+        LocalNode {
+            id,
+            handles,
+            client_handles,
+            cluster,
+            time,
+            options,
+            data_dir,
+            hung_shards: AtomicU64::new(0),
+        }
     }
 
     pub(crate) fn now(&self) -> Monotonic {

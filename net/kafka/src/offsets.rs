@@ -36,7 +36,8 @@ fn leader_replica(
     name: &str,
     index: i32,
 ) -> Result<LocalReplica, Code> {
-    let replica = client.gateway.node.handles.replica(client.partition(catalog, permissions, name, index)?.1);
+    let replica =
+        client.gateway.node.client_handles.replica(client.partition(catalog, permissions, name, index)?.1);
     client.gateway.node.leader_generation(&replica).and(Some(replica)).ok_or(Code::NOT_LEADER)
 }
 

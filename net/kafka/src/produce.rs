@@ -27,7 +27,7 @@ use tidelog_node::{
     Appended, Batch, ConsistencyLevel, Error, LocalReplica, Offset, PartitionId, Pending, RequestError,
 };
 use tidelog_protocol::kafka::KafkaBatch;
-use tidelog_protocol::{Reply, Request, Write};
+use tidelog_protocol::{ErrorKind, Reply, Request, Write};
 use tidelog_types::limits::APPEND_BYTES_MAX;
 use tidelog_types::{
     Index, LogName, Monotonic, ProducerSequence, SessionId, SessionKey, SessionRef, SessionTerms,
@@ -46,6 +46,18 @@ fn producer_sequence_of(client: &Client<'_>, partition: &produce::Partition) -> 
     let key =
         u128::try_from(batch.producer_id).ok()? << 16 | u128::from(batch.producer_epoch.cast_unsigned());
     Some((client.id().session_key(SessionKey(key)), batch.first_sequence.cast_unsigned()))
+}
+
+/// Returns the kind under which the node's metrics count a batch that the gateway has rejected with `code`.
+fn error_kind(code: Code) -> ErrorKind {
+    match code {
+        Code::NOT_LEADER => ErrorKind::NotLeader,
+        Code::REQUEST_TIMED_OUT => ErrorKind::Busy,
+        Code::UNKNOWN_TOPIC_OR_PARTITION
+        | Code::TOPIC_AUTHORIZATION_FAILED
+        | Code::TRANSACTIONAL_ID_AUTHORIZATION_FAILED => ErrorKind::Rejected,
+        _ => ErrorKind::Invalid,
+    }
 }
 
 /// Orders the batches of one connection for one partition.
@@ -99,6 +111,10 @@ impl Producer {
                 -1..=1 => self.enqueue(client, &catalog, name, partition, version, &mut record_errors),
                 _ => Err(Code::INVALID_REQUIRED_ACKS.into()),
             };
+            if let Err(Rejection { code, .. }) = queued {
+                let id = catalog.partition(name, index).map(|(_, id)| id);
+                client.gateway.node.handles.count_rejected_batch(id, error_kind(code));
+            }
             if let Err(Rejection { code, .. }) = queued
                 && let Some(producer_sequence) = producer_sequence_of(client, partition)
             {
@@ -159,7 +175,7 @@ impl Producer {
         let producer_sequence = producer_sequence_of(client, partition);
         let new_queue = || {
             Rc::new(PartitionQueue {
-                replica: gateway.node.handles.replica(id),
+                replica: gateway.node.client_handles.replica(id),
                 session: Cell::default(),
                 last_batch_done: Cell::default(),
             })

@@ -11,6 +11,7 @@
 //! reads that wait for the local state machine, always stay local.
 
 use crate::mailbox::forwarder::Forwarder;
+use crate::mailbox::handle_counters::Caller;
 use crate::mailbox::inbox::Inbox;
 use crate::mailbox::inboxes::Inboxes;
 use crate::mailbox::watermarks::SharedWatermarks;
@@ -36,11 +37,23 @@ pub(crate) struct BackendState {
     pub(crate) inboxes: Inboxes,
     pub(crate) clock: Clock,
     open_logs: OpenLogs,
+    caller: Caller,
 }
 
 impl BackendState {
     pub(crate) fn new(inboxes: Inboxes, clock: Clock) -> Arc<BackendState> {
-        Arc::new(BackendState { inboxes, clock, open_logs: OpenLogs::default() })
+        Arc::new(BackendState { inboxes, clock, open_logs: OpenLogs::default(), caller: Caller::Application })
+    }
+
+    /// Returns the state for handles whose requests count as those of `caller`.
+    pub(crate) fn for_caller(&self, caller: Caller) -> Arc<BackendState> {
+        let BackendState { inboxes, clock, .. } = self;
+        Arc::new(BackendState {
+            inboxes: inboxes.clone(),
+            clock: clock.clone(),
+            open_logs: OpenLogs::default(),
+            caller,
+        })
     }
 
     pub(crate) fn cluster(self: &Arc<Self>) -> Cluster {
@@ -127,7 +140,7 @@ impl Backend for EmbeddedBackend {
             wait_policy.time = send_options.timeout.unwrap_or(READ_TIMEOUT);
         }
         let inbox = self.shared.inboxes.for_partition(request.partition().unwrap_or(PartitionId::CORE));
-        let must_wake_shard = inbox.enqueue(request, responder);
+        let must_wake_shard = inbox.enqueue(request, responder, self.shared.caller);
         must_wake_shard.then(|| inbox.waker())
     }
 

@@ -15,6 +15,7 @@ use crate::api::local_replica::LocalReplica;
 use crate::api::waits::{Ended, WaitServing};
 use crate::mailbox::events::Events;
 use crate::mailbox::forwarder::{Connect, Forwarder};
+use crate::mailbox::handle_counters::Caller;
 use crate::mailbox::inbox::Inbox;
 use crate::mailbox::inbox_receiver::{InboxReceiver, inbox};
 use crate::mailbox::inboxes::Inboxes;
@@ -24,7 +25,10 @@ use crate::mailbox::shared_view::SharedView;
 use crate::mailbox::watermarks::Watch;
 use crate::model::partition_name::PartitionName;
 use crate::model::state_machine::StateMachine;
-use crate::request::{InvalidReason, Metrics, NodeStatus, Read, Reply, Request, RequestError, ShardReport};
+use crate::request::{
+    ErrorKind, InvalidReason, Metrics, NodeStatus, Read, Reply, Request, RequestError, RequestKind,
+    ShardReport,
+};
 use crate::runtime::OpenedNode;
 use crate::shard::MachineFactory;
 use std::sync::Arc;
@@ -59,9 +63,13 @@ impl Engine {
         Engine { shared, opened: Arc::new(opened), _owner: Some(owner) }
     }
 
-    /// Returns a clone that does not keep the node open.
-    pub(super) fn without_ownership(&self) -> Engine {
-        Engine { _owner: None, ..self.clone() }
+    /// Returns the engine for a service. It does not keep the node open, and its requests do not count as a client's.
+    pub(super) fn for_service(&self) -> Engine {
+        Engine {
+            shared: self.shared.for_caller(Caller::Node),
+            opened: Arc::clone(&self.opened),
+            _owner: None,
+        }
     }
 
     /// Makes the handles ([`Cluster`] and [`Partition`]) forward requests that this node cannot serve. The network
@@ -324,6 +332,20 @@ impl Handles {
     pub fn engine(&self, clock: Clock, opened: OpenedNode) -> Engine {
         let shared = BackendState::new(self.shared.inboxes.clone(), clock);
         Engine { shared, opened: Arc::new(opened), _owner: None }
+    }
+
+    /// Returns handles whose requests count as those of `caller` in the metrics.
+    #[must_use]
+    pub fn for_caller(&self, caller: Caller) -> Handles {
+        Handles { shared: self.shared.for_caller(caller) }
+    }
+
+    /// Counts an append that the Kafka gateway has rejected without passing it to a shard. If the partition is unknown,
+    /// it counts for shard 0.
+    pub fn count_rejected_batch(&self, partition: Option<PartitionId>, error: ErrorKind) {
+        let inboxes = &self.shared.inboxes;
+        let inbox = partition.map_or(inboxes.first(), |id| inboxes.for_partition(id));
+        inbox.metrics().count_rejection(Caller::Kafka, RequestKind::Append, error);
     }
 
     /// Tells the node's engines that the caller has stopped driving it.

@@ -121,7 +121,7 @@ impl Future for Opening {
                 let services = std::mem::take(&mut *services.lock().unwrap_or_else(PoisonError::into_inner));
                 services.iter().for_each(|service| service.describe(&mut opened));
                 let engine = Engine::new(inboxes, opened);
-                services.iter().try_for_each(|service| service.start(engine.without_ownership()))?;
+                services.iter().try_for_each(|service| service.start(engine.for_service()))?;
                 Ok(engine)
             };
             return Poll::Ready(engine.get_or_init(create_engine).clone());

@@ -7,11 +7,12 @@
 //! While a shard cannot start another WAL write, it lets small appends accumulate, so that they wake it only in groups.
 //! Otherwise the shard would run an event-loop tick, and contend for the lock, for every few appends.
 
+use crate::mailbox::handle_counters::Caller;
 use crate::mailbox::lifecycle::Lifecycle;
 use crate::mailbox::metrics::SharedMetrics;
 use crate::mailbox::reply_to::{QueuedRequest, ReplyTo};
 use crate::mailbox::response::Responder;
-use crate::request::{Request, RequestError, UnavailableReason, Write};
+use crate::request::{ErrorKind, Request, RequestError, RequestKind, UnavailableReason, Write};
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -84,20 +85,23 @@ impl Inbox {
     /// Queues a request without waking the shard, and returns whether the caller must wake it. The request fails as
     /// busy if the queue is full, and as *unavailable* if the shard has stopped.
     #[inline]
-    pub(crate) fn enqueue(&self, request: Request, responder: Responder) -> bool {
+    pub(crate) fn enqueue(&self, request: Request, responder: Responder, caller: Caller) -> bool {
         let mut buffer = self.shared.lock();
         let is_closed = buffer.is_closed;
         if is_closed
             || buffer.requests.len() + self.shared.unprocessed.load(Ordering::Relaxed) >= self.capacity
         {
             drop(buffer);
+            let error = if is_closed { self.stopped_error() } else { RequestError::busy(RETRY_AFTER) };
+            self.metrics.count_rejection(caller, RequestKind::of(&request), ErrorKind::of(&error));
             // This runs on the requester's own thread, but the response may also be awaited on another thread.
-            responder.fail(if is_closed { self.stopped_error() } else { RequestError::busy(RETRY_AFTER) });
+            responder.fail(error);
             return false;
         }
         let partition = request.partition().unwrap_or(PartitionId::CORE);
         let is_small_append = matches!(&request, Request::Write(Write::Append { batch, .. }) if batch.payload().len() <= COALESCED_RECORD_BYTES_MAX);
-        buffer.requests.push_back(QueuedRequest::new(ReplyTo::Local(responder), partition, request));
+        let reply_to = ReplyTo::Local(responder, caller.into());
+        buffer.requests.push_back(QueuedRequest::new(reply_to, partition, request));
         self.shared.queued.store(buffer.requests.len(), Ordering::Relaxed);
         // The threshold is capped, so that the shard is woken well before the accumulated appends fill the queue.
         !is_small_append
@@ -151,7 +155,7 @@ impl Inbox {
     /// Queues a request and wakes the shard.
     pub(crate) fn request(&self, request: Request) -> TestResponse {
         let responses = tidelog_api::backend::ResponseQueue::default();
-        self.enqueue(request, responses.responder_for(0));
+        self.enqueue(request, responses.responder_for(0), Caller::Application);
         self.wake();
         TestResponse(responses)
     }

@@ -40,15 +40,20 @@ impl InboxReceiver {
         flag.load(Ordering::Relaxed) && flag.swap(false, Ordering::Acquire)
     }
 
-    /// Returns the oldest requests, for the shard to pop. The last call in a tick must be followed by
-    /// [`Self::release_capacity`].
+    /// Returns the oldest requests, for the shard to pop. `on_received` sees each request once, before it is first
+    /// returned. The last call in a tick must be followed by [`Self::release_capacity`].
     #[inline]
-    pub(crate) fn oldest(&mut self) -> &mut VecDeque<QueuedRequest> {
+    pub(crate) fn oldest(
+        &mut self,
+        on_received: impl FnOnce(&mut VecDeque<QueuedRequest>),
+    ) -> &mut VecDeque<QueuedRequest> {
         if self.received.is_empty() && !self.is_empty() {
             let mut buffer = self.shared.lock();
             std::mem::swap(&mut self.received, &mut buffer.requests);
             self.shared.unprocessed.store(self.received.len(), Ordering::Relaxed);
             self.shared.queued.store(0, Ordering::Relaxed);
+            drop(buffer);
+            on_received(&mut self.received);
         }
         &mut self.received
     }
@@ -92,7 +97,8 @@ impl Drop for InboxReceiver {
     /// Rejects the requests that the shard did not pop before it stopped. None of them was executed.
     fn drop(&mut self) {
         self.shared.lock().is_closed = true;
-        while let Some(QueuedRequest { reply_to: ReplyTo::Local(responder), .. }) = self.oldest().pop_front()
+        while let Some(QueuedRequest { reply_to: ReplyTo::Local(responder, _), .. }) =
+            self.oldest(|_| {}).pop_front()
         {
             responder.fail(stopped_error(&self.lifecycle));
         }
@@ -111,6 +117,7 @@ pub(crate) fn inbox(capacity: usize, waker: Waker, lifecycle: Arc<Lifecycle>) ->
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::mailbox::handle_counters::Caller;
     use crate::request::{Admin, Request};
     use tidelog_types::PartitionId;
 
@@ -120,9 +127,11 @@ mod tests {
     fn unprocessed_requests_count_against_capacity() {
         let (inbox, mut receiver) = inbox(3, Waker::new(|| {}), Arc::default());
         // Tries to queue more requests than fit, and returns how many were accepted.
-        let fill = || (0..9).filter(|_| inbox.enqueue(REQUEST, tidelog_api::backend::channel().0)).count();
+        let fill = || {
+            (0..9).filter(|_| inbox.enqueue(REQUEST, tidelog_api::backend::channel().0, Caller::Node)).count()
+        };
         assert_eq!(fill(), 3);
-        receiver.oldest().pop_front().unwrap();
+        receiver.oldest(|_| {}).pop_front().unwrap();
         receiver.release_capacity();
         assert_eq!((fill(), receiver.len()), (1, 3));
     }
@@ -130,7 +139,7 @@ mod tests {
     #[test]
     fn only_small_appends_defer_wakeup_and_none_is_missed() {
         let (inbox, mut receiver) = inbox(100, Waker::new(|| {}), Arc::default());
-        let wakes = |request| inbox.enqueue(request, tidelog_api::backend::channel().0);
+        let wakes = |request| inbox.enqueue(request, tidelog_api::backend::channel().0, Caller::Node);
         let append = |bytes| Request::append(PartitionId(0), Default::default(), vec![0; bytes].into());
         receiver.set_wake_threshold(4);
         assert!(!wakes(append(1)) && !receiver.needs_tick());
@@ -146,7 +155,7 @@ mod tests {
         for _ in 0..200 {
             let (inbox, mut receiver) = inbox(100, Waker::new(|| {}), Arc::default());
             let [_, unprocessed_response] = [(); 2].map(|()| inbox.request(REQUEST));
-            receiver.oldest().pop_front().unwrap();
+            receiver.oldest(|_| {}).pop_front().unwrap();
             let shard = std::thread::spawn(move || drop(receiver));
             let racing_responses = [(); 50].map(|()| inbox.request(REQUEST));
             shard.join().unwrap();

@@ -5,7 +5,8 @@
 //! only if the shard has published in the meantime. Publishing costs one store per metric. The shard's detailed
 //! report ([`ShardReport`]) is larger, so it is published under a lock, and only once a second.
 
-use crate::request::{Metrics, ShardReport};
+use crate::mailbox::handle_counters::{Caller, CallerCounts};
+use crate::request::{ErrorKind, Metrics, RequestKind, ShardReport};
 use std::sync::atomic::{AtomicU64, Ordering, fence};
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -16,6 +17,8 @@ pub(crate) struct SharedMetrics {
     sequence: AtomicU64,
     copies: [[AtomicU64; Metrics::WORDS]; 2],
     report: Mutex<Arc<ShardReport>>,
+    /// The requests that other threads have rejected since the shard's last report, and that the shard never saw.
+    rejections: Mutex<CallerCounts>,
 }
 
 impl SharedMetrics {
@@ -51,6 +54,18 @@ impl SharedMetrics {
         if let Ok(mut published) = self.report.try_lock() {
             *published = Arc::clone(report);
         }
+    }
+
+    /// Counts a request that was rejected before it reached the shard.
+    pub(crate) fn count_rejection(&self, caller: Caller, kind: RequestKind, error: ErrorKind) {
+        let counts = &mut self.rejections.lock().unwrap_or_else(PoisonError::into_inner)[caller as usize];
+        counts.add_requests(kind, 1);
+        counts.add_errors(error, 1);
+    }
+
+    /// Takes the counted rejections. If another thread holds the lock, they are left for the next call.
+    pub(crate) fn take_rejections(&self) -> CallerCounts {
+        self.rejections.try_lock().map(|mut counts| std::mem::take(&mut *counts)).unwrap_or_default()
     }
 
     /// Returns the newest report.

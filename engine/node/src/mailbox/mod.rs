@@ -10,6 +10,7 @@ pub(crate) mod response {
 }
 pub(crate) mod events;
 pub(crate) mod forwarder;
+pub(crate) mod handle_counters;
 pub(crate) mod inbox;
 pub(crate) mod inbox_receiver;
 pub(crate) mod inboxes;

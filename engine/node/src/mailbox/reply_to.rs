@@ -1,5 +1,6 @@
 //! A queued request, and the destination of its response.
 
+use crate::mailbox::handle_counters::Arrival;
 use crate::mailbox::response::Responder;
 use crate::model::transport::ClientRef;
 use crate::request::Request;
@@ -20,7 +21,7 @@ pub(crate) struct QueuedRequest {
 impl QueuedRequest {
     #[inline]
     pub(crate) fn new(reply_to: ReplyTo, partition: PartitionId, request: Request) -> QueuedRequest {
-        let is_paced = matches!(reply_to, ReplyTo::Local(_)) && partition != PartitionId::CORE;
+        let is_paced = matches!(reply_to, ReplyTo::Local(..)) && partition != PartitionId::CORE;
         QueuedRequest { reply_to, partition, request, is_paced }
     }
 
@@ -37,7 +38,7 @@ pub(crate) enum ReplyTo {
     /// A client connected over the network.
     Client(ClientRef),
     /// A handle in this process.
-    Local(Responder),
+    Local(Responder, Arrival),
     /// The node itself, which gets no response and watches the resulting state instead.
     Node,
 }
@@ -47,8 +48,8 @@ impl ReplyTo {
     /// consecutive requests of local handles can be merged: see [`Responder::merge`].
     #[inline]
     pub(crate) fn merge(&mut self, next: &mut ReplyTo) -> bool {
-        if let (ReplyTo::Local(responder), ReplyTo::Local(next)) = (self, next) {
-            responder.merge(next)
+        if let (ReplyTo::Local(responder, arrival), ReplyTo::Local(next, next_arrival)) = (self, next) {
+            arrival.caller == next_arrival.caller && responder.merge(next)
         } else {
             false
         }
@@ -57,14 +58,14 @@ impl ReplyTo {
     /// The number of requests that were merged into this one, including itself.
     #[inline]
     pub(crate) fn request_count(&self) -> u32 {
-        if let ReplyTo::Local(responder) = self { responder.request_count() } else { 1 }
+        if let ReplyTo::Local(responder, _) = self { responder.request_count() } else { 1 }
     }
 
     /// Whether the sender is still waiting for the response, as far as this process knows.
     pub(crate) fn is_awaited(&self) -> bool {
         match self {
             ReplyTo::Client(_) => true,
-            ReplyTo::Local(responder) => responder.is_awaited(),
+            ReplyTo::Local(responder, _) => responder.is_awaited(),
             ReplyTo::Node => true,
         }
     }

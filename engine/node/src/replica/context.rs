@@ -7,6 +7,7 @@ use super::apply::{ApplyBudget, ApplyPorts};
 use super::ports::{Clients, ClusterView, LogReader, Outbox, Peers};
 use super::replication::Headers;
 use super::write::PartitionWal;
+use crate::mailbox::handle_counters::HandleCounters;
 use crate::mailbox::reply_to::ReplyTo;
 use crate::model::address_book::AddressBook;
 use crate::model::state_machine::Results;
@@ -77,12 +78,13 @@ pub(crate) struct Messaging<'a> {
     pub(crate) addresses: &'a AddressBook,
     pub(crate) liveness: &'a mut Liveness,
     pub(crate) batch_delay: &'a mut BatchDelay,
+    pub(crate) handle_counters: &'a mut HandleCounters,
 }
 
 impl Messaging<'_> {
     #[inline]
     pub(crate) fn clients(&mut self) -> Clients<'_> {
-        Clients::new(self.transport, self.batch_delay, self.addresses)
+        Clients::new(self.transport, self.batch_delay, self.addresses, self.handle_counters)
     }
 
     #[inline]

@@ -186,10 +186,10 @@ impl PartitionReplica {
     /// current or upcoming leader.
     #[cold]
     fn forward(&self, cx: &mut Context<'_>, queued: &mut QueuedRequest) -> bool {
-        let may_forward = matches!(&queued.reply_to, ReplyTo::Local(responder) if responder.may_forward())
+        let may_forward = matches!(&queued.reply_to, ReplyTo::Local(responder, _) if responder.may_forward())
             && matches!(queued.request, Request::Write(_))
             && self.replica.redirect() != Unavailable::NotLeader { hint: None };
-        if may_forward && let ReplyTo::Local(responder) = queued.take_reply_to() {
+        if may_forward && let ReplyTo::Local(responder, _) = queued.take_reply_to() {
             cx.outbox.forward(queued.request.clone(), responder);
         }
         may_forward

@@ -3,6 +3,7 @@
 
 use super::ports::{Clients, LogReader, Peers};
 use super::{ApplyBudget, ClusterView, Context, Messaging, Outbox, PartitionReplica, Scratch, Storage};
+use crate::mailbox::handle_counters::HandleCounters;
 use crate::mailbox::reply_to::ReplyTo;
 use crate::model::address_book::AddressBook;
 use crate::model::retention::RetentionOptions;
@@ -148,18 +149,24 @@ pub(super) struct TestClients {
     responses: Responses,
     batch_delay: BatchDelay,
     addresses: AddressBook,
+    handle_counters: HandleCounters,
 }
 
 impl Default for TestClients {
     fn default() -> TestClients {
         let batch_delay = BatchDelay::new(Duration::ZERO, Duration::ZERO, 1);
-        TestClients { responses: Responses(Vec::new()), batch_delay, addresses: AddressBook::default() }
+        TestClients {
+            responses: Responses(Vec::new()),
+            batch_delay,
+            addresses: AddressBook::default(),
+            handle_counters: HandleCounters::default(),
+        }
     }
 }
 
 impl TestClients {
     pub(super) fn port(&mut self) -> Clients<'_> {
-        Clients::new(&mut self.responses, &mut self.batch_delay, &self.addresses)
+        Clients::new(&mut self.responses, &mut self.batch_delay, &self.addresses, &mut self.handle_counters)
     }
 
     pub(super) fn responses(&self) -> &[Response] {
@@ -248,6 +255,7 @@ impl TestContext {
                 addresses: &self.clients.addresses,
                 liveness: &mut self.liveness,
                 batch_delay: &mut self.clients.batch_delay,
+                handle_counters: &mut self.clients.handle_counters,
             },
             cluster: ClusterView { tag: 0, catalog: None, granted_tokens: &self.granted_tokens },
             apply_budget: &mut self.apply_budget,

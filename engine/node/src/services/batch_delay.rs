@@ -69,7 +69,7 @@ impl BatchDelay {
     /// Whether batches wait for this kind of writer.
     pub(crate) fn waits_for(&self, reply_to: &ReplyTo) -> bool {
         match reply_to {
-            ReplyTo::Local(_) => true,
+            ReplyTo::Local(..) => true,
             ReplyTo::Client(_) => self.awaits_clients,
             ReplyTo::Node => false,
         }

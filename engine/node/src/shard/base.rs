@@ -18,12 +18,13 @@ use super::status::monitor::AlarmInputs;
 use super::status::{self, StatusView};
 use super::wal_state::WalView;
 use crate::mailbox::inbox_receiver::InboxReceiver;
-use crate::mailbox::reply_to::ReplyTo;
+use crate::mailbox::reply_to::{QueuedRequest, ReplyTo};
 use crate::model::options::Options;
 use crate::model::transport::{Transport, TransportEvent};
 use crate::model::view::ShardEvent;
 use crate::request::{AlarmKind, Read, Reply, Request, ShardReport};
 use crate::services::ApplyThreads;
+use std::collections::VecDeque;
 use tidelog_io::{Completion, Io, IoClass, IoTag, Wait};
 use tidelog_types::{Clock, Monotonic, ShardId, filled};
 use tidelog_wal::WalEvent;
@@ -115,6 +116,13 @@ impl ShardBase {
     /// covered by `next_tick_at`.
     pub(super) fn may_have_expired_timers(&self) -> bool {
         self.is_housekeeping_due() || self.clock.now >= self.next_tick_at
+    }
+
+    /// Records the duration of the tick that ends at `now`, and the latencies of the appends that it has acknowledged.
+    #[inline]
+    pub(super) fn on_tick_end(&mut self, now: Monotonic) {
+        self.meter.on_tick_end(self.clock.now, now);
+        self.network.handle_counters.on_tick_end(now);
     }
 
     /// Detects a pause of this process, so that the lack of messages during the pause does not count against its peers
@@ -230,7 +238,13 @@ impl ShardBase {
         if self.inbox.lifecycle.is_stopping() {
             self.begin_stop();
         }
-        self.inbox.len().max(self.inbox.oldest().len()).min(INBOX_REQUESTS_PER_TICK)
+        self.inbox.len().max(self.oldest_requests().len()).min(INBOX_REQUESTS_PER_TICK)
+    }
+
+    /// Returns the oldest requests of the inbox, and counts those that are new.
+    #[inline]
+    pub(super) fn oldest_requests(&mut self) -> &mut VecDeque<QueuedRequest> {
+        self.inbox.oldest(|requests| self.network.handle_counters.on_received(requests, self.clock.now))
     }
 
     /// Handles an administrative request, or returns it if it needs a replica of this shard.
@@ -318,13 +332,15 @@ impl ShardBase {
         let map = self.services.node.map.as_deref();
         let node = self.options.node;
         let last_backup_ms = map.and_then(|map| map.last_backup_ms());
+        let mut traffic = self.network.transport.traffic();
+        traffic.requests.extend(self.network.handle_counters.reports(&self.inbox.metrics));
         let report = filled!(ShardReport {
             shard: self.options.shard.get(),
             uptime_ms: u64::try_from(now.since(self.started_at).as_millis()).unwrap_or(u64::MAX),
             is_leaving: self.is_stop_requested()
                 || map.is_some_and(|map| map.is_leaving(node) || map.has_left(node)),
             metrics: self.inbox.metrics.load(),
-            traffic: self.network.transport.traffic(),
+            traffic,
             queues: self.status(wal).shard_queue_statuses(),
             backup_age_ms: last_backup_ms.map(|backup_ms| self
                 .services

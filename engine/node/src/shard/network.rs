@@ -1,6 +1,7 @@
 //! [`Network`]: a shard's transport, and what the shard knows about the other nodes. It persists when the WAL is
 //! reopened.
 
+use crate::mailbox::handle_counters::HandleCounters;
 use crate::mailbox::reply_to::ReplyTo;
 use crate::model::address_book::AddressBook;
 use crate::model::options::Options;
@@ -19,6 +20,8 @@ pub(crate) struct Network {
     pub(super) connected: BTreeSet<PeerShard>,
     /// The transport's events that the shard has not handled yet.
     pub(super) events: Vec<TransportEvent>,
+    /// Counts the requests that do not come through the transport.
+    pub(super) handle_counters: HandleCounters,
 }
 
 impl Network {
@@ -28,6 +31,7 @@ impl Network {
             addresses: Arc::new(AddressBook::new(options.node, options.nodes.iter().cloned())),
             connected: BTreeSet::new(),
             events: Vec::new(),
+            handle_counters: HandleCounters::default(),
         }
     }
 
@@ -56,7 +60,8 @@ impl Network {
     pub(super) fn respond(&mut self, reply_to: ReplyTo, response: Response) {
         match reply_to {
             ReplyTo::Client(client) => self.transport.respond(client, response),
-            ReplyTo::Local(responder) => {
+            ReplyTo::Local(responder, arrival) => {
+                self.handle_counters.on_response(arrival, &response, responder.request_count());
                 responder.respond(response).into_iter().for_each(|waker| waker.wake())
             }
             ReplyTo::Node => {} // the node expects no response to its own commands

@@ -83,7 +83,7 @@ impl OfflineShard<'_> {
         self.base.inbox.take_cancelled_read(); // only clears the flag, because no read can be waiting
         if self.base.has_inbox_work() {
             for _ in 0..self.base.begin_inbox() {
-                let Some(queued) = self.base.inbox.oldest().pop_front() else { break };
+                let Some(queued) = self.base.oldest_requests().pop_front() else { break };
                 self.handle_request(queued.reply_to, queued.request);
             }
             self.base.inbox.release_capacity();
@@ -108,7 +108,7 @@ impl OfflineShard<'_> {
     /// Ends the tick, and returns the time of the next tick.
     pub(super) fn end_tick(&mut self, io: &mut dyn Io) -> Monotonic {
         let base = &mut *self.base;
-        base.meter.on_tick_end(base.clock.now, io.precise_now());
+        base.on_tick_end(io.precise_now());
         base.inbox.set_wake_threshold(0); // every request wakes the shard
         if base.inbox.needs_tick() { base.clock.now } else { base.deadline() }
     }

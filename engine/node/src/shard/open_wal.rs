@@ -138,6 +138,7 @@ impl OpenWal {
                 addresses: &network.addresses,
                 liveness: &mut self.liveness,
                 batch_delay: &mut self.batch_delay,
+                handle_counters: &mut network.handle_counters,
             },
             cluster: ClusterView {
                 tag: self.cluster_tag,

@@ -3,6 +3,7 @@
 use crate::sim_node::{NODE, SimNode, options};
 use std::time::Duration;
 use tidelog_sim::{DiskFault, World};
+use tidelog_types::{AppendOptions, Offset};
 
 #[test]
 fn counters_include_acknowledged_appends_and_survive_wal_failure() {
@@ -82,4 +83,31 @@ fn only_suspended_process_counts_as_paused() {
     advance_to(&node.world, 1300);
     node.run_for(Duration::from_secs(1));
     assert_eq!(node.handles.metrics().pauses, 1);
+}
+
+/// Regression: only the requests from the network were counted, so an embedded node seemed idle.
+#[test]
+fn requests_of_embedding_application_are_counted() {
+    let mut options = options();
+    options.limits.inbox = 8;
+    let mut node = SimNode::open(World::new(4), options);
+    let log = node.log();
+    let embedded_requests = |node: &mut SimNode| {
+        node.run_for(Duration::from_secs(2));
+        let ways = node.handles.reports()[0].traffic.requests.clone();
+        ways.into_iter().find(|way| way.via == "embedded").unwrap()
+    };
+    let before = embedded_requests(&mut node);
+    // The shard merges the appends that fit into its inbox, and never sees the other two.
+    let appends = [(); 10].map(|()| log.append("an order"));
+    assert_eq!(appends.map(|append| node.run(append).is_ok()).iter().filter(|is_ok| **is_ok).count(), 8);
+    node.run(log.read(..).next()).unwrap().unwrap();
+    assert!(node.run(log.append_with(AppendOptions::new().expect(Offset(3)), "too late")).is_err());
+
+    let after = embedded_requests(&mut node);
+    assert_eq!(after.requests["append"] - before.requests["append"], 11);
+    assert!(after.requests["read"] > before.requests["read"]);
+    assert_eq!(["busy", "rejected"].map(|kind| after.errors[kind] - before.errors[kind]), [2, 1]);
+    let latencies = after.append_us.since(&before.append_us);
+    assert!(latencies.count() == 8 && latencies.sum() > 0 && latencies.quantile(1.0) < Some(50_000));
 }

@@ -5,7 +5,7 @@ use crate::process::ProcessUsage;
 use prometheus_client::collector::Collector;
 use std::sync::Arc;
 use tidelog_node::config::Config;
-use tidelog_node::status::{PeerReport, QueueStatus, ShardReport};
+use tidelog_node::status::{PeerReport, QueueStatus, RequestReport, ShardReport};
 use tidelog_types::filled;
 
 /// A metric, as a scrape declares it.
@@ -61,8 +61,9 @@ fn complete_report() -> Arc<ShardReport> {
     report.peers = vec![PeerReport::default()];
     report.queues = vec![queue("client_bytes"), queue("inbox_requests")];
     report.traffic.certificate_expiry_ms = Some(0);
-    report.traffic.requests = vec![("append", 1)];
-    report.traffic.errors = vec![("busy", 1)];
+    let counts = |kind: &'static str| [(kind.into(), 1)].into();
+    report.traffic.requests =
+        vec![filled!(RequestReport { requests: counts("append"), errors: counts("busy") })];
     report.traffic.throttles = vec![("rate", 1)];
     report.traffic.top_throttled = vec![("shop".into(), "rate", 1)];
     Arc::new(report)

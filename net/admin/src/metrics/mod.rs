@@ -13,7 +13,7 @@ use std::fmt::Result;
 use std::sync::Arc;
 use tidelog_node::config::Config;
 use tidelog_node::status::{
-    AlarmKind, Histogram, NodeStatus, PeerReport, QueueStatus, ReplicaRole, ShardReport,
+    AlarmKind, Histogram, NodeStatus, PeerReport, QueueStatus, ReplicaRole, RequestReport, ShardReport,
 };
 
 /// A metric's name, type and help text, and the function that extracts its value.
@@ -97,8 +97,7 @@ const QUEUE_METRICS: [QueueRow; 4] = [
 type HistogramRow = (&'static str, f64, &'static str, fn(&ShardReport) -> &Histogram);
 
 #[rustfmt::skip]
-const HISTOGRAMS: [HistogramRow; 6] = [
-    ("tidelog_append_duration_seconds", 1e6, "Latency of acknowledged appends, from arrival to response.", |r| &r.traffic.append_us),
+const HISTOGRAMS: [HistogramRow; 5] = [
     ("tidelog_commit_duration_seconds", 1e6, "Commit latency, from the proposal of the oldest newly committed entry.", |r| &r.commit_us),
     ("tidelog_wal_write_duration_seconds", 1e6, "Latency of durable WAL writes, including the fsync.", |r| &r.write_us),
     ("tidelog_apply_duration_seconds", 1e6, "Time to apply a batch of entries to a state machine.", |r| &r.apply_us),
@@ -132,6 +131,20 @@ fn family(
     })
 }
 
+/// Encodes a family of histograms, whose values are divided by `scale`.
+fn histogram_family<'a>(
+    out: &mut DescriptorEncoder<'_>,
+    (name, scale, help): (&str, f64, &str),
+    series: impl IntoIterator<Item = (Labels, &'a Histogram)>,
+) -> Result {
+    let mut family = out.encode_descriptor(name, help, None, MetricType::Histogram)?;
+    series.into_iter().try_for_each(|(labels, histogram)| {
+        let sum = histogram.sum() as f64 / scale;
+        let buckets = power_of_two_buckets(histogram, scale);
+        family.encode_family(&labels)?.encode_histogram::<NoLabelSet>(sum, histogram.count(), &buckets, None)
+    })
+}
+
 /// The metrics of a node. The number of series does not grow with the number of partitions.
 #[derive(Debug)]
 pub(crate) struct NodeMetrics {
@@ -154,6 +167,44 @@ impl NodeMetrics {
             })
         })
     }
+
+    /// Encodes the metrics that have the label `via`.
+    fn encode_requests(&self, out: &mut DescriptorEncoder<'_>) -> Result {
+        let ways = self.reports.iter().flat_map(|report| {
+            let labels = |way: &RequestReport| vec![shard_label(report), ("via", way.via.to_string())];
+            report.traffic.requests.iter().map(move |way| (labels(way), way))
+        });
+        let requests = ways.clone().flat_map(|(labels, way)| split_by(labels, "kind", &way.requests));
+        family(
+            out,
+            ("tidelog_requests_total", Counter, "Client requests, by way of arrival and by kind."),
+            requests,
+        )?;
+        let errors = ways.clone().flat_map(|(labels, way)| split_by(labels, "kind", &way.errors));
+        family(
+            out,
+            (
+                "tidelog_request_errors_total",
+                Counter,
+                "Errors of client requests, by way of arrival and by kind.",
+            ),
+            errors,
+        )?;
+        let help = "Latency of acknowledged appends, from arrival to response.";
+        let latencies = ways.map(|(labels, way)| (labels, &way.append_us));
+        histogram_family(out, ("tidelog_append_duration_seconds", 1e6, help), latencies)
+    }
+}
+
+/// Returns a series for each of `counts`, which has its key as the value of `label`, in addition to `labels`.
+fn split_by(
+    labels: Labels,
+    label: &'static str,
+    counts: &BTreeMap<impl ToString, u64>,
+) -> impl Iterator<Item = (Labels, f64)> {
+    counts
+        .iter()
+        .map(move |(key, count)| ([&labels[..], &[(label, key.to_string())]].concat(), *count as f64))
 }
 
 fn shard_label(report: &ShardReport) -> (&'static str, String) {
@@ -212,16 +263,7 @@ impl Collector for NodeMetrics {
                 self.series_by("peer", |r| r.peers.iter().map(|peer| (peer.node, value(peer)))),
             )?;
         }
-        let requests =
-            self.series_by("kind", |r| r.traffic.requests.iter().map(|(kind, count)| (kind, *count as f64)));
-        family(out, ("tidelog_requests_total", Counter, "Client requests, by kind."), requests)?;
-        let errors =
-            self.series_by("kind", |r| r.traffic.errors.iter().map(|(kind, count)| (kind, *count as f64)));
-        family(
-            out,
-            ("tidelog_request_errors_total", Counter, "Errors returned to clients, by kind."),
-            errors,
-        )?;
+        self.encode_requests(out)?;
         let throttles = self
             .series_by("limit", |r| r.traffic.throttles.iter().map(|(limit, count)| (limit, *count as f64)));
         family(
@@ -243,19 +285,8 @@ impl Collector for NodeMetrics {
         });
         family(out, ("tidelog_alarm_active", Gauge, "1 while this alarm is active on the shard."), alarms)?;
         for (name, scale, help, histogram_of) in HISTOGRAMS {
-            let mut family = out.encode_descriptor(name, help, None, MetricType::Histogram)?;
-            for report in &self.reports {
-                let histogram = histogram_of(report);
-                let labels = [shard_label(report)];
-                let sum = histogram.sum() as f64 / scale;
-                let buckets = power_of_two_buckets(histogram, scale);
-                family.encode_family(&labels)?.encode_histogram::<NoLabelSet>(
-                    sum,
-                    histogram.count(),
-                    &buckets,
-                    None,
-                )?;
-            }
+            let series = self.reports.iter().map(|r| (vec![shard_label(r)], histogram_of(r)));
+            histogram_family(out, (name, scale, help), series)?;
         }
         Ok(())
     }

@@ -211,7 +211,8 @@ impl<'a> Fetcher<'a> {
                 partition.index,
             )?;
             if partition.reader.as_ref().is_none_or(|reader| reader.partition() != id) {
-                partition.reader = Some(Reader::new(self.subscriber.subscribe(&node.handles, id, slot)));
+                partition.reader =
+                    Some(Reader::new(self.subscriber.subscribe(&node.client_handles, id, slot)));
             }
         }
         let reader = partition.reader.as_mut().ok_or(Code::NOT_LEADER)?;

@@ -1,21 +1,14 @@
-//! Metrics for client requests: counts of requests and errors by a small, fixed set of kinds, and append latencies.
+//! Counts the requests and errors of the clients on the node's own port, and measures the latencies of their appends.
 
 use crate::wire::FrameKind;
 use tidelog_io::Io;
-use tidelog_protocol::{BusyReason, Histogram, RequestError, Traffic};
+use tidelog_protocol::{ErrorKind, RequestCounts, RequestError, RequestKind, Traffic, Via};
 use tidelog_types::{Monotonic, filled};
-
-const REQUEST_LABELS: [&str; 9] =
-    ["append", "read", "query", "session", "operation", "core_command", "routes", "status", "administration"];
-const ERROR_LABELS: [&str; 9] =
-    ["not_leader", "disk_full", "busy", "unavailable", "unknown", "fenced", "limit", "invalid", "rejected"];
 
 /// The counters of one shard's clients.
 #[derive(Debug, Default)]
 pub(crate) struct ClientCounters {
-    requests: [u64; REQUEST_LABELS.len()],
-    errors: [u64; ERROR_LABELS.len()],
-    append_us: Histogram,
+    counts: RequestCounts,
     /// The arrival times of the appends that completed in this event-loop iteration, each with the number of appends.
     completed_appends: Vec<(Monotonic, u64)>,
 }
@@ -24,38 +17,24 @@ impl ClientCounters {
     /// Counts the requests of one frame. A frame holds several requests if the client has coalesced appends.
     #[inline]
     pub(super) fn record_request(&mut self, kind: FrameKind, requests: usize) {
-        let [append, read, query, session, operation, command, routes, status, others] = &mut self.requests;
-        *match kind {
-            FrameKind::AppendRequest | FrameKind::AppendIf | FrameKind::AppendCoalesced => append,
-            FrameKind::Read => read,
-            FrameKind::Query => query,
-            FrameKind::OpenSession => session,
-            FrameKind::Operate => operation,
-            FrameKind::Command => command,
-            FrameKind::Routes => routes,
-            FrameKind::Status => status,
-            _ => others,
-        } += requests as u64;
+        let kind = match kind {
+            FrameKind::AppendRequest | FrameKind::AppendIf | FrameKind::AppendCoalesced => {
+                RequestKind::Append
+            }
+            FrameKind::Read => RequestKind::Read,
+            FrameKind::Query => RequestKind::Query,
+            FrameKind::OpenSession => RequestKind::Session,
+            FrameKind::Operate => RequestKind::Operation,
+            FrameKind::Command => RequestKind::CoreCommand,
+            FrameKind::Routes => RequestKind::Routes,
+            FrameKind::Status => RequestKind::Status,
+            _ => RequestKind::Administration,
+        };
+        self.counts.add_requests(kind, requests as u64);
     }
 
     pub(super) fn record_error(&mut self, error: &RequestError, requests: usize) {
-        use RequestError as E;
-        let [not_leader, disk_full, busy, unavailable, unknown, fenced, limit, invalid, others] =
-            &mut self.errors;
-        *match error {
-            E::NotLeader { .. } => not_leader,
-            E::Busy { reason: BusyReason::DiskFull, .. } => disk_full,
-            E::Busy { .. } => busy,
-            E::Unavailable { .. } => unavailable,
-            E::Unknown => unknown,
-            E::TokenTooOld { .. } | E::FenceRequired => fenced,
-            E::QuotaExceeded { .. }
-            | E::SessionsFull { .. }
-            | E::FencesFull { .. }
-            | E::CursorsFull { .. } => limit,
-            E::Invalid { .. } | E::TooLarge { .. } | E::Checksum => invalid,
-            _ => others,
-        } += requests as u64;
+        self.counts.add_errors(ErrorKind::of(error), requests as u64);
     }
 
     #[inline]
@@ -70,15 +49,11 @@ impl ClientCounters {
     #[inline]
     pub(crate) fn record_latencies(&mut self, io: &dyn Io) {
         while let Some((arrived_at, count)) = self.completed_appends.pop() {
-            self.append_us.add(io.clock().now.since(arrived_at).as_micros() as u64, count);
+            self.counts.append_us.add(io.clock().now.since(arrived_at).as_micros() as u64, count);
         }
     }
 
     pub(crate) fn traffic(&self) -> Traffic {
-        filled!(Traffic {
-            requests: REQUEST_LABELS.into_iter().zip(self.requests).collect(),
-            errors: ERROR_LABELS.into_iter().zip(self.errors).collect(),
-            append_us: self.append_us,
-        })
+        filled!(Traffic { requests: vec![self.counts.report(Via::Native)] })
     }
 }

@@ -107,6 +107,8 @@ fn label_values_are_documented() {
     let monitoring = include_str!("../../../../docs/operations/monitoring.md");
     assert_eq!(exported("tidelog_requests_total"), documented_values(monitoring, "whose kinds are"));
     assert_eq!(exported("tidelog_throttles_total"), documented_values(monitoring, "| `limit` | Resource |"));
+    let ways = metrics.split("via=\"").skip(1).filter_map(|rest| rest.split('"').next());
+    assert_eq!(BTreeSet::from_iter(ways), documented_values(monitoring, "| `via` | Requests |"));
     let errors = include_str!("../../../../docs/reference/errors.md");
     assert_eq!(exported("tidelog_request_errors_total"), documented_values(errors, "| `kind` | Variants |"));
     let limits = include_str!("../../../../docs/reference/limits.md");

@@ -1,5 +1,6 @@
 //! Responses to requests, whether these came over the network or from a handle in this process.
 
+use crate::mailbox::handle_counters::HandleCounters;
 use crate::mailbox::reply_to::ReplyTo;
 use crate::model::address_book::AddressBook;
 use crate::model::transport::{ClientTransport, Work};
@@ -14,6 +15,7 @@ pub(crate) struct Clients<'a> {
     transport: &'a mut dyn ClientTransport,
     batch_delay: &'a mut BatchDelay,
     addresses: &'a AddressBook,
+    counters: &'a mut HandleCounters,
 }
 
 impl<'a> Clients<'a> {
@@ -22,14 +24,18 @@ impl<'a> Clients<'a> {
         transport: &'a mut dyn ClientTransport,
         batch_delay: &'a mut BatchDelay,
         addresses: &'a AddressBook,
+        counters: &'a mut HandleCounters,
     ) -> Self {
-        Clients { transport, batch_delay, addresses }
+        Clients { transport, batch_delay, addresses, counters }
     }
 
     pub(crate) fn respond(&mut self, reply_to: ReplyTo, response: Response) {
         match reply_to {
             ReplyTo::Client(client) => self.transport.respond(client, response),
-            ReplyTo::Local(responder) => self.batch_delay.wake_later(responder.respond(response)),
+            ReplyTo::Local(responder, arrival) => {
+                self.counters.on_response(arrival, &response, responder.request_count());
+                self.batch_delay.wake_later(responder.respond(response));
+            }
             ReplyTo::Node => {}
         }
     }
@@ -46,7 +52,8 @@ impl<'a> Clients<'a> {
     /// part of the offsets and the results.
     #[inline]
     pub(crate) fn acknowledge_appends(&mut self, reply_to: ReplyTo, appended: Appended) {
-        if let ReplyTo::Local(responder) = reply_to {
+        if let ReplyTo::Local(responder, arrival) = reply_to {
+            self.counters.on_acknowledged(arrival, responder.request_count());
             return responder.acknowledge_each(appended, self.batch_delay.wakers());
         }
         let Appended { offsets, position, .. } = appended;

@@ -389,7 +389,7 @@ mod tests {
             queue.park(
                 Condition::FirstRecord,
                 5,
-                PendingRead { reply_to: ReplyTo::Local(responder), ..read(2, 5, 999) },
+                PendingRead { reply_to: ReplyTo::Local(responder, Default::default()), ..read(2, 5, 999) },
             );
         }
         assert!(

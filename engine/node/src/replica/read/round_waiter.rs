@@ -73,7 +73,7 @@ impl AwaitedReply {
                     expires_in: cursor.expires.map(|at| Duration::from_millis(at.0.saturating_sub(now.0))),
                 });
                 // These parts are not sent over the network, so only a caller in this process pays for them.
-                let is_local = matches!(reply_to, ReplyTo::Local(_));
+                let is_local = matches!(reply_to, ReplyTo::Local(..));
                 let compaction = if is_local { replica.compaction_state() } else { Default::default() };
                 let producers = is_local.then(|| log.producers(now));
                 let producers = producers

@@ -539,7 +539,11 @@ mod tests {
     /// A write from the inbox. The tests distinguish writes by their sizes.
     fn write(partition: PartitionId, bytes: usize) -> QueuedRequest {
         let request = Request::append(partition, AppendOptions::new(), vec![0; bytes].into());
-        QueuedRequest::new(ReplyTo::Local(tidelog_api::backend::channel().0), partition, request)
+        QueuedRequest::new(
+            ReplyTo::Local(tidelog_api::backend::channel().0, Default::default()),
+            partition,
+            request,
+        )
     }
 
     /// Returns a queue with one write for each of these partitions. The writes have 1, 2, 3, ... bytes.

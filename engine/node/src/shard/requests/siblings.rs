@@ -8,6 +8,7 @@
 //! Long-polling reads may use only some of the forwarding slots, and each client only its share; further requests are
 //! redirected too. A request that concerns the whole node is handled by shard 0, which queries all other shards.
 
+use crate::mailbox::handle_counters::Caller;
 use crate::mailbox::reply_to::ReplyTo;
 use crate::mailbox::response::ResponseQueue;
 use crate::mailbox::shared_view::SharedView;
@@ -137,7 +138,7 @@ impl Siblings {
         let responder = self.responses.responder_for(self.last_tag);
         // If the `Responder` is dropped, the response is unknown.
         if let Some(inbox) = self.shared_view.inbox(shard)
-            && inbox.enqueue(request, responder)
+            && inbox.enqueue(request, responder, Caller::Node)
         {
             self.shards_to_wake.insert(shard);
         }
@@ -180,7 +181,7 @@ impl Siblings {
             (Some(partition), _) if options.owns_partition(partition) => return Some((reply_to, request)),
             (Some(partition), _) => router::owner(partition, options.shards),
             // This is one part of a request that shard 0 sent to all shards.
-            (None, ReplyTo::Local(_)) if local_shard != ShardId(0) => return Some((reply_to, request)),
+            (None, ReplyTo::Local(..)) if local_shard != ShardId(0) => return Some((reply_to, request)),
             (None, _) => ShardId(0),
         };
         if self.is_full(

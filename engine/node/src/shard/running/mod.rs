@@ -88,7 +88,7 @@ impl RunningShard<'_> {
             base.publish_metrics(Some(open));
         }
         open.batch_delay.wake();
-        base.meter.on_tick_end(base.clock.now, io.precise_now());
+        base.on_tick_end(io.precise_now());
         // Appends may accumulate without waking the shard, because the end of the write or of the batch delay triggers
         // a tick anyway. That is turned off while housekeeping is pending, so that a stalled disk cannot delay
         // redirects.
@@ -266,9 +266,10 @@ impl RunningShard<'_> {
     fn process_inbox(&mut self, io: &mut dyn Io) {
         let mut remaining_count = self.base.begin_inbox();
         while remaining_count > 0 && !self.open.replicas.writes.blocks_inbox() {
-            let requests = self.base.inbox.oldest();
+            let rejects_work = self.base.services.stop.rejects_work();
+            let requests = self.base.oldest_requests();
             let Replicas { running, writes, .. } = &mut self.open.replicas;
-            if !self.base.services.stop.rejects_work()
+            if !rejects_work
                 && let enqueued_count @ 1.. = writes.enqueue_writes(running, requests, remaining_count)
             {
                 remaining_count -= enqueued_count;

@@ -174,7 +174,7 @@ impl Fixture {
                 .traffic
                 .requests
                 .iter()
-                .map(|(_kind, count)| *count)
+                .flat_map(|way| way.requests.values())
                 .sum::<u64>()
         };
         let count_before = request_count(self);

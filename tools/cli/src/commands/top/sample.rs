@@ -168,7 +168,7 @@ fn compute_load(reports: &[ShardReport], previous_reports: &[ShardReport], lag_e
             continue;
         };
         let seconds = (current.uptime_ms - previous.uptime_ms) as f64 / 1e3;
-        let new_append_latencies = current.traffic.append_us.since(&previous.traffic.append_us);
+        let new_append_latencies = current.traffic.append_us().since(&previous.traffic.append_us());
         load.appends_per_s += new_append_latencies.count() as f64 / seconds;
         load.written_bytes_per_s +=
             current.metrics.log_bytes.saturating_sub(previous.metrics.log_bytes) as f64 / seconds;

@@ -101,6 +101,8 @@ pub(super) mod tests {
     use super::*;
     use crate::health::tests::cluster;
     use std::time::Duration;
+    use tidelog::status::RequestReport;
+    use tidelog_types::filled;
 
     /// Returns a sample that covers two seconds in which node 1 served 24,600 appends of 700 µs each, and the log
     /// `orders` grew by 600 records. Both statuses also contain 50,000 earlier, slow appends, which must not count.
@@ -108,15 +110,17 @@ pub(super) mod tests {
         let mut sampler = Sampler::default();
         let start = crate::clock::now();
         let mut reports = [cluster(), cluster()];
-        reports
-            .iter_mut()
-            .for_each(|reports| reports[0].status.reports[0].traffic.append_us.add(900_000, 50_000));
+        let mut earlier_requests = filled!(RequestReport { via: "kafka".into() });
+        earlier_requests.append_us.add(900_000, 50_000);
+        for reports in &mut reports {
+            reports[0].status.reports[0].traffic.requests = vec![earlier_requests.clone()];
+        }
         let [first_reports, mut second_reports] = reports;
         let node = &mut second_reports[0].status;
         node.reports[0].uptime_ms = 2000;
         node.partitions[0].end.0 = 600;
         node.disk_free_bytes = Some(1023 << 29); // 511.5 GiB
-        node.reports[0].traffic.append_us.add(700, 24_600);
+        node.reports[0].traffic.requests[0].append_us.add(700, 24_600);
         sampler.next(start, first_reports);
         sampler.next(start.after(Duration::from_secs(2)), second_reports)
     }
