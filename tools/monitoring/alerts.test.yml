@@ -192,6 +192,28 @@ tests:
           - exp_labels: {node: 2, severity: warning}
             exp_annotations: {summary: "The TLS certificate of node 2 expires soon", runbook: docs/operations/runbooks/certificate-expires.md}
 
+  - interval: 1m
+    input_series: [{series: 'tidelog_alarm_active{node="2", kind="group_stuck"}', values: 0 0 1x15 0x40}]
+    promql_expr_test: *alone
+    alert_rule_test:
+      - {alertname: TidelogGroupStuck, eval_time: 2m}
+      - alertname: TidelogGroupStuck
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: {node: 2, severity: warning}
+            exp_annotations: {summary: "A Kafka consumer group that node 2 coordinates makes no progress", runbook: docs/operations/runbooks/group-stuck.md}
+
+  - interval: 1m
+    input_series: [{series: 'tidelog_alarm_active{node="2", kind="compaction_failing"}', values: 0 0 1x15 0x40}]
+    promql_expr_test: *alone
+    alert_rule_test:
+      - {alertname: TidelogCompactionFailing, eval_time: 6m}
+      - alertname: TidelogCompactionFailing
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: {node: 2, severity: warning}
+            exp_annotations: {summary: "Node 2 keeps failing to compact a topic", runbook: docs/operations/runbooks/compaction-failing.md}
+
   - name: a bad link is reported only in the cluster whose nodes are healthy
     interval: 1m
     input_series:

@@ -141,3 +141,19 @@ groups:
         annotations:
           summary: The TLS certificate of node {{ $labels.node }} expires soon
           runbook: docs/operations/runbooks/certificate-expires.md
+
+      - alert: TidelogGroupStuck
+        expr: max by (job, cluster, node) (tidelog_alarm_active{kind="group_stuck"}) == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: A Kafka consumer group that node {{ $labels.node }} coordinates makes no progress
+          runbook: docs/operations/runbooks/group-stuck.md
+
+      - alert: TidelogCompactionFailing
+        expr: max by (job, cluster, node) (tidelog_alarm_active{kind="compaction_failing"}) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Node {{ $labels.node }} keeps failing to compact a topic
+          runbook: docs/operations/runbooks/compaction-failing.md

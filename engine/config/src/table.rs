@@ -462,6 +462,10 @@ configuration! {
 
         /// Whether /metrics requires HTTPS and a certificate of the cluster. The health probes never do.
         tls: bool = Node, Flag, Literal("false");
+    } constants {
+        /// The node raises the alarm group_stuck if a consumer group makes no progress for this long. It is the default
+        /// of Kafka's `max.poll.interval.ms`.
+        group_stall: Duration = Duration::from_secs(300);
     }
 
     /// The gateway for Kafka clients in `tidelog serve`. `docs/guide/kafka-clients.md` describes it.

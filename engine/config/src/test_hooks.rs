@@ -35,6 +35,7 @@ impl Config {
             "retention.follower_age" => self.retention.follower_age = parse_duration(value)?,
             "retention.removed_age" => self.retention.removed_age = parse_duration(value)?,
             "scrub.every" => self.scrub.every = parse_duration(value)?,
+            "admin.group_stall" => self.admin.group_stall = parse_duration(value)?,
             "kafka.compaction_rate" => self.kafka.compaction_rate = parse_size(value)?,
             _ => return Err("there is no such hook".into()),
         }

@@ -27,6 +27,7 @@ mod error;
 pub mod frame;
 mod histogram;
 pub mod kafka;
+mod kafka_report;
 pub mod keyed;
 mod operation;
 mod profile;
@@ -46,6 +47,10 @@ pub use batch::Batch;
 pub use coalesced::{COALESCED_APPENDS_MAX, COALESCED_BYTES_MAX, COALESCED_RECORD_BYTES_MAX};
 pub use error::{Outcome, RequestError, SessionScope};
 pub use histogram::Histogram;
+pub use kafka_report::{
+    ApiReport, CompactionFailure, CompactionReport, GroupReport, GroupStall, GroupsReport, KafkaReport,
+    TopicLag,
+};
 pub use operation::{Bounds, Cursor, Description, Expiry, Operation, ProducerSession, WriterAcquired};
 pub use profile::{AdmissionPool, AuditPolicy, Cost, Permission, RequestProfile, STATUS_RESPONSE_BYTES};
 pub use query_body::{QueryBody, StateReader};

@@ -1,6 +1,6 @@
 //! Per-shard metrics and alarms for operators. The number of metrics does not depend on the number of partitions.
 
-use crate::{Histogram, QueueStatus, RequestReport};
+use crate::{Histogram, KafkaReport, QueueStatus, RequestReport};
 use serde::{Deserialize, Serialize};
 use tidelog_types::NodeId;
 
@@ -140,6 +140,9 @@ pub struct ShardReport {
     pub clock_skew_ms: i64,
     /// The time since the cluster's last complete backup began, or `None` if there has been no backup.
     pub backup_age_ms: Option<u64>,
+    /// The last report of the node's Kafka gateway, if it has one. Only shard 0 includes it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub kafka: Option<KafkaReport>,
     /// The nodes with which the shard shares a partition.
     #[serde(skip)]
     pub peers: Vec<PeerReport>,
@@ -311,6 +314,10 @@ pub enum AlarmKind {
     SnapshotStuck,
     /// A log's retention is suspended since a restore, so the log only grows.
     RetentionSuspended,
+    /// The compaction of a partition keeps failing.
+    CompactionFailing,
+    /// A Kafka consumer group has a lag in a partition, and has long made no progress in it.
+    GroupStuck,
     /// A kind that was added in a later version.
     #[default]
     #[serde(other)]
@@ -319,7 +326,7 @@ pub enum AlarmKind {
 
 impl AlarmKind {
     /// The kinds that this version reports, with their names in JSON, metrics and the log.
-    pub const NAMES: [(AlarmKind, &str); 19] = [
+    pub const NAMES: [(AlarmKind, &str); 21] = [
         (AlarmKind::DiskFull, "disk_full"),
         (AlarmKind::DiskLow, "disk_low"),
         (AlarmKind::NodeSlow, "node_slow"),
@@ -339,6 +346,8 @@ impl AlarmKind {
         (AlarmKind::PossibleLoss, "possible_loss"),
         (AlarmKind::SnapshotStuck, "snapshot_stuck"),
         (AlarmKind::RetentionSuspended, "retention_suspended"),
+        (AlarmKind::CompactionFailing, "compaction_failing"),
+        (AlarmKind::GroupStuck, "group_stuck"),
     ];
 
     /// Returns the name used in JSON, metrics and the log.

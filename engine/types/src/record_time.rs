@@ -24,7 +24,9 @@ impl RecordMs {
         let timestamp_at = |position| Some(i64::from_be_bytes(*batch.get(position..)?.first_chunk()?));
         match timestamp_at(6).zip(timestamp_at(14)) {
             Some(_) if batch.get(1).is_some_and(|flags| flags & APPEND_TIME != 0) => RecordMs(appended_at.0),
-            Some((base_ms, max_ms)) if max_ms > 0 || base_ms <= max_ms => RecordMs(max_ms.try_into().unwrap_or(0)),
+            Some((base_ms, max_ms)) if max_ms > 0 || base_ms <= max_ms => {
+                RecordMs(max_ms.try_into().unwrap_or(0))
+            }
             // Some producers leave the maximum unset, and version 0.3 stored their batches unchanged.
             _ => RecordMs::UNKNOWN,
         }

@@ -18,8 +18,8 @@ use tidelog_types::{Monotonic, PartitionId, Principal, PrincipalId};
 
 /// How long to wait for the node's status, which the per-log metrics need.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
-const ENDPOINTS: &str =
-    "/metrics\n/metrics/logs\n/metrics/clients\n/livez\n/readyz\n/debug/config\n/debug/host\n/debug/log\n";
+const ENDPOINTS: &str = "/metrics\n/metrics/logs\n/metrics/groups\n/metrics/clients\n\
+                         /livez\n/readyz\n/debug/config\n/debug/host\n/debug/log\n";
 
 /// Returns the recent log lines of the process.
 static LOG_SOURCE: OnceLock<fn() -> String> = OnceLock::new();
@@ -107,7 +107,7 @@ impl Endpoints {
     }
 
     /// Returns the reason why a caller may not access `path`, or `None` if access is allowed. Only the endpoints that
-    /// expose the names of logs or clients need to consult the consistent core, which stores the clients' permissions.
+    /// expose the names of logs, groups or clients need to consult the consistent core, which stores the permissions.
     fn denial_reason(&self, path: &str, principal: Option<&Principal>) -> Option<&'static str> {
         let Config { security, admin, .. } = &self.config;
         match (path, principal) {
@@ -118,7 +118,7 @@ impl Endpoints {
             ("/metrics", None) => None,
             (_, Some(Principal::Client(name))) if security.admins.contains(name) => None,
             _ if security.accepts_plaintext() => None,
-            ("/metrics/logs" | "/metrics/clients", _) => match principal {
+            ("/metrics/logs" | "/metrics/groups" | "/metrics/clients", _) => match principal {
                 Some(Principal::Client(name)) if self.may_observe(name) => None,
                 _ => Some(
                     "This endpoint requires HTTPS and the certificate of a client with the observe \
@@ -198,6 +198,7 @@ impl http::Handler for Endpoints {
             "/metrics/logs" => engine.map_or(Response::text(503, "the node is still starting\n"), |engine| {
                 self.log_metrics(engine)
             }),
+            "/metrics/groups" => metrics::render(&self.config, metrics::GroupMetrics(reports)),
             "/metrics/clients" => metrics::render(&self.config, metrics::ClientMetrics(reports)),
             "/debug/config" => Response::text(200, self.config.to_toml()),
             "/debug/host" => Response::text(200, format!("{:#}\n", host_info(&self.config.node.data_dir))),

@@ -4,6 +4,7 @@
 use crate::client::{Client, Pace};
 use crate::gateway::Gateway;
 use crate::memory::{BUFFER_BYTES, Direction, Purpose};
+use crate::wire::Code;
 use bytes::{Bytes, BytesMut};
 use std::cell::RefCell;
 use std::future::poll_fn;
@@ -38,6 +39,8 @@ impl From<String> for CloseReason {
 pub(crate) struct Response {
     pub(crate) frame: Vec<Bytes>,
     pub(crate) purpose: Purpose,
+    /// The distinct error codes in the response.
+    pub(crate) errors: Vec<Code>,
 }
 
 /// A socket with its optional TLS session.
@@ -78,7 +81,9 @@ impl<'a> Channel<'a> {
             }
             let done_bytes = buffer.len();
             let target = if self.tls.is_some() { &mut ciphertext } else { &mut *buffer };
-            transferred(&mut pace, done_bytes, poll_fn(|cx| self.socket.poll_read(cx, target))).await?;
+            let received_bytes =
+                transferred(&mut pace, done_bytes, poll_fn(|cx| self.socket.poll_read(cx, target))).await?;
+            self.gateway.meter.on_received(received_bytes);
             if let Some(tls) = &self.tls {
                 tls.borrow_mut().decode(&ciphertext, &mut |plaintext| buffer.extend_from_slice(plaintext))?;
                 ciphertext.clear();
@@ -106,6 +111,7 @@ impl<'a> Channel<'a> {
         while !unsent.is_empty() {
             let sent_bytes =
                 transferred(&mut pace, done_bytes, poll_fn(|cx| self.socket.poll_write(cx, unsent))).await?;
+            self.gateway.meter.on_sent(sent_bytes);
             done_bytes += sent_bytes;
             IoSlice::advance_slices(&mut unsent, sent_bytes);
         }
@@ -117,7 +123,7 @@ impl<'a> Channel<'a> {
     pub(crate) async fn send_response(
         &self,
         client: &Client<'_>,
-        Response { frame, purpose }: Response,
+        Response { frame, purpose, .. }: Response,
     ) -> Result<(), CloseReason> {
         let bytes = frame.iter().map(Bytes::len).sum();
         let mut memory = client.reservation_for(purpose);

@@ -27,6 +27,7 @@ use futures_util::{FutureExt, StreamExt};
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::time::Duration;
+use tidelog_types::Monotonic;
 
 /// The maximum size of a Produce request (the same as in Kafka), and of any other request.
 const PRODUCE_BYTES_MAX: usize = 100 << 20;
@@ -85,7 +86,19 @@ async fn receive<'c>(
     let client_id = Option::<String>::read(&mut body).ok_or_else(|| malformed(api))?.unwrap_or_default();
     let decoded = client.reservation_for(Purpose::Request);
     let uncharged_bytes = length - upload.bytes();
-    Ok(Frame { client, api, version, correlation_id, client_id, body, uncharged_bytes, upload, decoded })
+    let received_at = node.now();
+    Ok(Frame {
+        client,
+        received_at,
+        api,
+        version,
+        correlation_id,
+        client_id,
+        body,
+        uncharged_bytes,
+        upload,
+        decoded,
+    })
 }
 
 /// Rejects a request that needs more memory than it could ever get.
@@ -106,6 +119,8 @@ fn malformed(api: &Api) -> String {
 /// A request whose body is not decoded yet.
 struct Frame<'a> {
     client: &'a Client<'a>,
+    /// The time at which the last byte of the request was read.
+    received_at: Monotonic,
     api: &'static Api,
     version: i16,
     correlation_id: i32,
@@ -177,7 +192,8 @@ impl Frame<'_> {
     fn encode(&self, response: &impl Wire) -> Response {
         let mut out = Encoder::default();
         self.correlation_id.write(&mut out);
-        Response { frame: out.frame(self.api, self.version, response), purpose: Purpose::Response }
+        let (frame, errors) = out.frame_with_errors(self.api, self.version, response);
+        Response { frame, errors, purpose: Purpose::Response }
     }
 
     fn encode_description(&self, response: &impl Wire) -> Response {
@@ -280,6 +296,12 @@ impl Frame<'_> {
     }
 }
 
+/// Counts a request in the metrics once its response is ready.
+fn count_response(client: &Client<'_>, api: &Api, received_at: Monotonic, response: &Response) {
+    let gateway = client.gateway;
+    gateway.meter.on_response(api, gateway.node.now().since(received_at), &response.errors);
+}
+
 /// The in-flight Produce requests, in request order.
 type InFlightProduces<'a> = FuturesOrdered<LocalBoxFuture<'a, Result<Response, CloseReason>>>;
 
@@ -376,22 +398,21 @@ async fn serve_requests<'a>(
             let expects_response = request.acks != 0;
             let append_future = producer.begin(client, request, frame.version).await;
             in_flight.push_back(Box::pin(append_future.map(move |response| {
+                let response = frame.encode(&response);
+                count_response(client, frame.api, frame.received_at, &response);
                 match expects_response {
-                    true => Ok(frame.encode(&response)),
-                    false
-                        if crate::wire::flatten(&response.topics)
-                            .all(|(_, partition)| partition.code == Code::NONE) =>
-                    {
-                        drop(frame);
-                        Ok(Response { frame: Vec::new(), purpose: Purpose::Response })
-                    }
+                    true => Ok(response),
+                    false if response.errors.is_empty() => Ok(Response { frame: Vec::new(), ..response }),
                     // With `acks=0` there is no response, so closing the connection is the only way to report an error.
                     // Kafka does the same.
                     false => Err(CloseReason::Closed),
                 }
             })));
         } else {
-            channel.send_response(client, frame.handle(&mut fetcher).await?).await?;
+            let Frame { api, received_at, .. } = frame;
+            let response = frame.handle(&mut fetcher).await?;
+            count_response(client, api, received_at, &response);
+            channel.send_response(client, response).await?;
         }
     }
 }

@@ -8,10 +8,11 @@ use crate::failed_batches::FailedBatches;
 use crate::handshakes::Handshakes;
 use crate::lock;
 use crate::memory::Ledger;
+use crate::metrics::Meter;
 use crate::node::{LocalNode, Time};
 use crate::signal::Signal;
 use crate::subscriptions::Subscriptions;
-use futures_util::future::{LocalBoxFuture, join3};
+use futures_util::future::{LocalBoxFuture, join4};
 use std::sync::atomic::AtomicUsize;
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
@@ -41,6 +42,7 @@ pub struct Gateway {
     pub(crate) failed_batches: Mutex<FailedBatches>,
     pub(crate) coordinators: Coordinators,
     pub(crate) subscriptions: Subscriptions,
+    pub(crate) meter: Meter,
     /// The memory that one request may need. It must fit beside a full pool of partly received requests.
     pub(crate) request_bytes_max: usize,
     gate: Mutex<PortGate>,
@@ -62,19 +64,20 @@ impl Gateway {
             failed_batches: Mutex::default(),
             coordinators: Coordinators::default(),
             subscriptions: Subscriptions::new(subscription_bytes),
+            meter: Meter::default(),
             request_bytes_max: pooled_bytes / 2,
             gate: Mutex::new(PortGate::new(config.security.admins.clone(), pooled_bytes)),
             ledger: Mutex::new(Ledger::new(pooled_bytes)),
         }
     }
 
-    /// Tracks the other brokers and the permissions, and runs this node's group coordinators. The future never
-    /// completes.
+    /// Tracks the other brokers and the permissions, runs this node's group coordinators, and publishes the
+    /// metrics. The future never completes.
     pub fn run(&self) -> LocalBoxFuture<'_, ()> {
         Box::pin(async {
             let node = &self.node;
             let brokers = self.brokers.run(&self.node, &self.connections);
-            _ = join3(brokers, self.coordinators.run(node), self.watch_access()).await
+            _ = join4(brokers, self.coordinators.run(node), self.watch_access(), self.meter.run(self)).await
         })
     }
 
@@ -98,7 +101,7 @@ impl Gateway {
     /// Compacts the topics that this node leads. The future never completes. It decompresses whole batches without
     /// yielding, and blocks on the files from `create_file`, so it should have a thread of its own.
     pub fn compact(&self, create_file: CreateScratchFile) -> LocalBoxFuture<'_, ()> {
-        Box::pin(crate::compaction::run(&self.node, create_file))
+        Box::pin(crate::compaction::run(&self.node, &self.meter.compaction, create_file))
     }
 
     /// Locks the gate, which stores each client's permissions and its usage of memory and CPU time. The gate is first

@@ -13,7 +13,7 @@
 //! | Connections | `port`, `connection`, `authentication`, `channel` |
 //! | Request handlers | `produce`, `fetch`, `offsets`, `time_lookup`, `metadata`, `topics`, `configs`, `groups`, `admin`, `users` |
 //! | Authorization and accounting for one connection | `client` |
-//! | The state that all connections share | `gateway`, which owns `auto_creation`, `brokers`, `compaction`, `coordinator`, `failed_batches`, `handshakes`, `memory` and `subscriptions` |
+//! | The state that all connections share | `gateway`, which owns `auto_creation`, `brokers`, `compaction`, `coordinator`, `failed_batches`, `handshakes`, `memory`, `metrics` and `subscriptions` |
 //! | The settings of a port, and the exchange of a login | `listener`, [`sasl`] |
 //! | Access to the engine | `node`, `catalog`, `reads`, `shard_set` |
 //! | Formats and helpers | [`wire`], `batches`, `keyed`, `topic_config`, `signal` |
@@ -42,6 +42,7 @@ mod keyed;
 mod listener;
 mod memory;
 mod metadata;
+mod metrics;
 mod node;
 mod offsets;
 mod port;

@@ -119,6 +119,12 @@ fn advice_for(kind: &str) -> &'static str {
             "Once the old records may expire, run `tidelog log alter --resume-retention`."
         }
         "cursor_behind" => "Start the consumer that advances this cursor, or run `tidelog cursor delete`.",
+        "group_stuck" => {
+            "Check the consumers of this group. `tidelog group describe` shows its members and offsets."
+        }
+        "compaction_failing" => {
+            "Fix the cause that the error names. Usually a replica's disk needs more free space."
+        }
         "possible_loss" => {
             "List the partitions with `tidelog recover clear-alarm --dry-run`, check that your applications are not \
              missing any data, and then run that command without --dry-run."
@@ -817,6 +823,8 @@ impl<'a> ClusterView<'a> {
                 AlarmKind::QuotaReached | AlarmKind::CursorBehind | AlarmKind::RetentionSuspended => {
                     Severity::Note
                 }
+                // Neither is a reason to hold up a rolling restart.
+                AlarmKind::GroupStuck | AlarmKind::CompactionFailing => Severity::Note,
                 _ => Severity::Warning,
             };
             findings.push(Finding::new(

@@ -296,7 +296,7 @@ class Run:
         for id, client, *expected in (1, None, 200, 200, 403), (2, None, 200, 403, 403), (2, 'nothing', 200, 200, 403), (2, 'admin', 200, 200, 200):
             seen = [await asyncio.to_thread(status, self.nodes[id], client, path) for path in ('/livez', '/metrics', '/debug/config')]
             require(seen == expected, 'the admin port answers wrongly', id, client, seen)
-        for path in '/metrics/logs', '/metrics/clients':
+        for path in '/metrics/logs', '/metrics/groups', '/metrics/clients':
             seen = [await asyncio.to_thread(status, self.nodes[1], client, path) for client in (None, 'nothing', 'observe', 'admin')]
             require(seen == [403, 403, 200, 200], 'a page with names does not follow the right observe', path, seen)
 

@@ -26,8 +26,8 @@ use crate::mailbox::watermarks::Watch;
 use crate::model::partition_name::PartitionName;
 use crate::model::state_machine::StateMachine;
 use crate::request::{
-    ErrorKind, InvalidReason, Metrics, NodeStatus, Read, Reply, Request, RequestError, RequestKind,
-    ShardReport,
+    ErrorKind, InvalidReason, KafkaReport, Metrics, NodeStatus, Read, Reply, Request, RequestError,
+    RequestKind, ShardReport,
 };
 use crate::runtime::OpenedNode;
 use crate::shard::MachineFactory;
@@ -346,6 +346,11 @@ impl Handles {
         let inboxes = &self.shared.inboxes;
         let inbox = partition.map_or(inboxes.first(), |id| inboxes.for_partition(id));
         inbox.metrics().count_rejection(Caller::Kafka, RequestKind::Append, error);
+    }
+
+    /// Makes a report of the node's Kafka gateway part of the next reports of shard 0.
+    pub fn publish_kafka_report(&self, report: KafkaReport) {
+        self.shared.inboxes.first().metrics().publish_kafka_report(report);
     }
 
     /// Tells the node's engines that the caller has stopped driving it.

@@ -6,7 +6,7 @@
 //! report ([`ShardReport`]) is larger, so it is published under a lock, and only once a second.
 
 use crate::mailbox::handle_counters::{Caller, CallerCounts};
-use crate::request::{ErrorKind, Metrics, RequestKind, ShardReport};
+use crate::request::{ErrorKind, KafkaReport, Metrics, RequestKind, ShardReport};
 use std::sync::atomic::{AtomicU64, Ordering, fence};
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -19,6 +19,8 @@ pub(crate) struct SharedMetrics {
     report: Mutex<Arc<ShardReport>>,
     /// The requests that other threads have rejected since the shard's last report, and that the shard never saw.
     rejections: Mutex<CallerCounts>,
+    /// A report of the Kafka gateway that the shard has not taken yet.
+    kafka_report: Mutex<Option<KafkaReport>>,
 }
 
 impl SharedMetrics {
@@ -66,6 +68,16 @@ impl SharedMetrics {
     /// Takes the counted rejections. If another thread holds the lock, they are left for the next call.
     pub(crate) fn take_rejections(&self) -> CallerCounts {
         self.rejections.try_lock().map(|mut counts| std::mem::take(&mut *counts)).unwrap_or_default()
+    }
+
+    /// Leaves a report of the Kafka gateway for the shard to include in its own.
+    pub(crate) fn publish_kafka_report(&self, report: KafkaReport) {
+        *self.kafka_report.lock().unwrap_or_else(PoisonError::into_inner) = Some(report);
+    }
+
+    /// Takes the gateway's report, unless there is no new one or the gateway holds the lock.
+    pub(crate) fn take_kafka_report(&self) -> Option<KafkaReport> {
+        self.kafka_report.try_lock().ok()?.take()
     }
 
     /// Returns the newest report.

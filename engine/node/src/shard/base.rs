@@ -341,6 +341,12 @@ impl ShardBase {
                 || map.is_some_and(|map| map.is_leaving(node) || map.has_left(node)),
             metrics: self.inbox.metrics.load(),
             traffic,
+            kafka: self.inbox.metrics.take_kafka_report().or_else(|| self
+                .services
+                .monitor
+                .last_report()
+                .kafka
+                .clone()),
             queues: self.status(wal).shard_queue_statuses(),
             backup_age_ms: last_backup_ms.map(|backup_ms| self
                 .services

@@ -1,11 +1,13 @@
 //! Renders the endpoints with a series of every metric, and parses the result for the tests.
 
-use super::{ClientMetrics, LogMetrics, NodeMetrics, render};
+use super::{ClientMetrics, GroupMetrics, LogMetrics, NodeMetrics, render};
 use crate::process::ProcessUsage;
 use prometheus_client::collector::Collector;
 use std::sync::Arc;
 use tidelog_node::config::Config;
-use tidelog_node::status::{PeerReport, QueueStatus, RequestReport, ShardReport};
+use tidelog_node::status::{
+    ApiReport, GroupReport, KafkaReport, PeerReport, QueueStatus, RequestReport, ShardReport, TopicLag,
+};
 use tidelog_types::filled;
 
 /// A metric, as a scrape declares it.
@@ -32,8 +34,8 @@ impl Family {
     }
 }
 
-/// Returns the metrics of `/metrics`, `/metrics/logs` and `/metrics/clients`.
-pub(super) fn endpoints() -> [Vec<Family>; 3] {
+/// Returns the metrics of `/metrics`, `/metrics/logs`, `/metrics/groups` and `/metrics/clients`.
+pub(super) fn endpoints() -> [Vec<Family>; 4] {
     let process = ProcessUsage {
         cpu_seconds: Some(1.0),
         resident_bytes: Some(1.0),
@@ -44,6 +46,7 @@ pub(super) fn endpoints() -> [Vec<Family>; 3] {
     [
         scrape(NodeMetrics { reports: vec![complete_report()], is_live: true, is_ready: true, process }),
         scrape(LogMetrics([("orders".into(), Default::default())].into())),
+        scrape(GroupMetrics(vec![complete_report()])),
         scrape(ClientMetrics(vec![complete_report()])),
     ]
 }
@@ -66,5 +69,10 @@ fn complete_report() -> Arc<ShardReport> {
         vec![filled!(RequestReport { requests: counts("append"), errors: counts("busy") })];
     report.traffic.throttles = vec![("rate", 1)];
     report.traffic.top_throttled = vec![("shop".into(), "rate", 1)];
+    let mut kafka = KafkaReport::default();
+    kafka.apis.insert("Produce".into(), filled!(ApiReport { errors: [("NOT_LEADER".into(), 1)].into() }));
+    kafka.groups.most_lagging = [GroupReport::default()].into();
+    kafka.groups.topic_lags = [TopicLag::default()].into();
+    report.kafka = Some(kafka);
     Arc::new(report)
 }

@@ -3,6 +3,10 @@
 //! The encoder writes OpenMetrics, which declares a counter without its `_total` suffix, and `promtool` then finds no
 //! help text for it. So counters are declared under their full names here, and their values are encoded like gauges.
 
+mod kafka;
+
+pub(crate) use kafka::GroupMetrics;
+
 use crate::http::Response;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, NoLabelSet, text};
@@ -288,7 +292,7 @@ impl Collector for NodeMetrics {
             let series = self.reports.iter().map(|r| (vec![shard_label(r)], histogram_of(r)));
             histogram_family(out, (name, scale, help), series)?;
         }
-        Ok(())
+        kafka::encode_gateway(out, &self.reports)
     }
 }
 

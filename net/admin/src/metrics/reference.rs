@@ -27,11 +27,16 @@ fn table(families: Vec<Family>) -> String {
 }
 
 fn reference() -> String {
-    let [node, logs, clients] = exposition::endpoints().map(table);
+    let [node, logs, groups, clients] = exposition::endpoints().map(table);
     format!(
         "{INTRODUCTION}\n\
-         ## `/metrics`\n\nThe number of these series does not grow with the number of logs or partitions.\n\n{node}\n\
+         ## `/metrics`\n\nThe number of these series does not grow with the number of logs or partitions. Only a\n\
+         node with a Kafka gateway has the Kafka metrics, and an API or an error code appears once it has \
+         occurred.\n\n{node}\n\
          ## `/metrics/logs`\n\nThis endpoint has a series for each log with a replica on the node.\n\n{logs}\n\
+         ## `/metrics/groups`\n\nThis endpoint covers the Kafka consumer groups that the node coordinates: \
+         the 2,000 highest lags of a\n\
+         group in a topic, and the 1,000 groups with the highest lag.\n\n{groups}\n\
          ## `/metrics/clients`\n\nThis endpoint covers the clients that each shard has throttled most often.\n\n{clients}"
     )
 }

@@ -2,9 +2,12 @@
 //! the documentation name only metrics, labels and alarms that exist.
 
 use super::exposition::{self, Family};
+use super::{GroupMetrics, render};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
-use tidelog_node::status::AlarmKind;
+use tidelog_node::config::Config;
+use tidelog_node::status::{AlarmKind, GroupReport, ShardReport};
+use tidelog_types::filled;
 
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
 /// The labels that Prometheus adds to every series.
@@ -60,6 +63,16 @@ fn names_follow_prometheus_conventions() {
         }
         assert!(names.insert(name.clone()), "{name} is exported twice");
     }
+}
+
+/// Any Kafka client can choose the name of a group.
+#[test]
+fn name_of_group_cannot_inject_series() {
+    let mut report = ShardReport::default();
+    let group = filled!(GroupReport { group: "a\"} 1\ntidelog_live 0\\".into() });
+    report.kafka.get_or_insert_default().groups.most_lagging = [group].into();
+    let page = render(&Config::single(""), GroupMetrics(vec![report.into()])).body;
+    assert!(page.contains(r#"group="a\"} 1\ntidelog_live 0\\"} 0"#), "{page}");
 }
 
 #[test]

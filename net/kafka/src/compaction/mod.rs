@@ -12,14 +12,17 @@ mod codecs;
 mod cycle;
 mod leader;
 mod policy;
+mod progress;
 mod schedule;
 mod sorter;
 mod survivors;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use progress::Progress;
 pub use sorter::{CreateScratchFile, ScratchFile};
 
+use crate::lock;
 use crate::node::LocalNode;
 use crate::signal::Signal;
 use cycle::Cycle;
@@ -30,6 +33,7 @@ use schedule::{Lane, Observation, Schedule};
 use sorter::Budget;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Mutex;
 use std::time::Duration;
 use survivors::Expiry;
 use tidelog_metadata::PartitionMap;
@@ -43,10 +47,16 @@ const TICK: Duration = Duration::from_secs(1);
 const KEYS_MEMORY_DIVISOR: usize = 4;
 
 /// Compacts the partitions that this node leads whenever they need it. Never returns.
-pub(crate) async fn run(node: &LocalNode, create_file: CreateScratchFile) {
+pub(crate) async fn run(node: &LocalNode, progress: &Mutex<Progress>, create_file: CreateScratchFile) {
     let shared = Shared::new(node.options.compaction_rate);
-    let compactor =
-        Compactor { node, create_file, shared, schedules: RefCell::default(), queued: Signal::default() };
+    let compactor = Compactor {
+        node,
+        progress,
+        create_file,
+        shared,
+        schedules: RefCell::default(),
+        queued: Signal::default(),
+    };
     join(compactor.find_due_partitions(), join_all(Lane::ALL.map(|lane| compactor.run_lane(lane)))).await;
 }
 
@@ -91,6 +101,7 @@ impl Partition {
 
 struct Compactor<'a> {
     node: &'a LocalNode,
+    progress: &'a Mutex<Progress>,
     create_file: CreateScratchFile,
     shared: Shared,
     schedules: RefCell<BTreeMap<PartitionId, Schedule>>,
@@ -109,8 +120,10 @@ impl Compactor<'_> {
             node.time.sleep(TICK).await;
             let ids = compacted_partitions(&node.catalog().map, node.id);
             self.schedules.borrow_mut().retain(|id, schedule| ids.contains(id) || schedule.turn().is_some());
+            let mut led_partitions = BTreeSet::new();
             for id in ids {
                 let Some(partition) = Partition::look_up(node, id) else { continue };
+                led_partitions.insert(id);
                 let Partition { policy, settings_version, generation, high_water, .. } = partition;
                 let key = (settings_version, generation);
                 if !self.with_schedule(id, |schedule| {
@@ -122,7 +135,7 @@ impl Compactor<'_> {
                     .inspect(&partition, &Leader::new(node, &partition.replica, &self.shared, u64::MAX))
                     .await
                 {
-                    Ok(None) => {}
+                    Ok(None) => lock(self.progress).on_idle(id),
                     Ok(Some((description, Observation { time, backlog, .. }))) => {
                         let deadline = node.now().after(policy.time_left(&backlog, time));
                         self.with_schedule(id, |schedule| schedule.on_due(description.bytes, deadline));
@@ -131,6 +144,8 @@ impl Compactor<'_> {
                     Err(error) => self.on_failed(&partition, &error),
                 }
             }
+            let due_partitions = self.schedules.borrow().values().filter_map(Schedule::turn).count();
+            lock(self.progress).on_scan(&led_partitions, due_partitions);
         }
     }
 
@@ -148,6 +163,7 @@ impl Compactor<'_> {
         }
         let observation = self.observe(partition, leader, &description).await?;
         let Observation { time: now, mut backlog, .. } = observation;
+        lock(self.progress).on_inspected(id, backlog.dirty_bytes);
         if !policy.is_due(&backlog, now) {
             self.with_schedule(id, |schedule| schedule.on_idle(observation, self.node.now()));
             return Ok(None);
@@ -218,8 +234,9 @@ impl Compactor<'_> {
             return self.queued.raise();
         }
         match outcome {
-            Ok(None) => {}
+            Ok(None) => lock(self.progress).on_idle(id),
             Ok(Some(offsets)) => {
+                lock(self.progress).on_compacted(id);
                 self.with_schedule(id, |schedule| schedule.on_compacted(self.node.now()));
                 tracing::debug!(log = partition.log_name, partition = %id, %offsets, "compacted");
             }
@@ -262,6 +279,7 @@ impl Compactor<'_> {
 
     fn on_failed(&self, partition: &Partition, error: &Failure) {
         let (log, id) = (&partition.log_name, partition.replica.id());
+        lock(self.progress).on_failed(id, log, error.to_string());
         // One failure is normal, for example after an election.
         match self.with_schedule(id, |schedule| schedule.on_failed(self.node.now())) {
             1 => tracing::debug!(log, partition = %id, %error, "a compaction cycle has failed"),

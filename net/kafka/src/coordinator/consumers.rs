@@ -127,6 +127,8 @@ pub(crate) struct Consumers {
     checked_for: (u64, bool),
     /// The members whose records must be written. Some of them may have left.
     unsaved: BTreeSet<String>,
+    /// How often the targets have changed.
+    rebalances: u64,
 }
 
 impl Consumers {
@@ -147,6 +149,10 @@ impl Consumers {
 
     pub(super) fn epoch(&self) -> i32 {
         self.epoch
+    }
+
+    pub(super) fn rebalances(&self) -> u64 {
+        self.rebalances
     }
 
     pub(super) fn members(&self) -> impl Iterator<Item = &StoredConsumer> {
@@ -500,6 +506,8 @@ impl Consumers {
             if targets.iter().map(|(_, bytes, _)| bytes).sum::<usize>() > bytes_max {
                 return false;
             }
+            self.rebalances +=
+                u64::from(targets.iter().any(|(id, _, target)| self.members[id].target != *target));
             for (id, bytes, target) in targets {
                 self.members.entry(id).and_modify(|member| (member.bytes, member.target) = (bytes, target));
             }

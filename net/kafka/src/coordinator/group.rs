@@ -15,11 +15,12 @@
 use super::consumers::{Consumers, Heartbeat, JOIN_EPOCH, Progress, Surroundings, Topics};
 use super::memory::{Room, Usage};
 use super::records::{
-    Commit, GroupRecord, Membership, StoredGroup, StoredMember, TopicPartition, Undo, commit_bytes,
+    Commit, GroupRecord, Membership, StoredConsumer, StoredGroup, StoredMember, TopicPartition, Undo,
+    commit_bytes,
 };
 use crate::millis;
-use crate::wire::Code;
 use crate::wire::messages::{describe_groups, join_group, sync_group};
+use crate::wire::{Code, Topic};
 use bytes::Bytes;
 use futures_channel::oneshot::{Receiver, Sender, channel};
 use std::collections::BTreeMap;
@@ -127,6 +128,7 @@ pub(crate) struct Group {
     /// The member IDs that were handed out but have not joined yet, with their expiry times.
     pending_members: BTreeMap<String, Monotonic>,
     pub(crate) consumers: Consumers,
+    rebalances: u64,
 }
 
 impl Group {
@@ -146,6 +148,7 @@ impl Group {
             members: members.collect(),
             pending_members: BTreeMap::new(),
             consumers,
+            rebalances: 0,
         }
     }
 
@@ -186,6 +189,20 @@ impl Group {
 
     pub(crate) fn protocol_type(&self) -> &str {
         if self.consumers.is_empty() { &self.current.protocol_type } else { CONSUMER }
+    }
+
+    /// The number of rebalances since the coordinator has loaded or created the group.
+    pub(crate) fn rebalances(&self) -> u64 {
+        self.rebalances + self.consumers.rebalances()
+    }
+
+    /// The partitions that consumers hold, as of the last completed classic rebalance. A topic may occur several times.
+    pub(crate) fn assigned_partitions(&self) -> impl Iterator<Item = Topic<i32>> {
+        let Membership { members, protocol_type, .. } = &self.stored.membership;
+        let classic = members.values().filter(move |_| protocol_type == CONSUMER);
+        classic
+            .flat_map(StoredMember::assigned)
+            .chain(self.consumers.members().flat_map(StoredConsumer::assigned))
     }
 
     /// The size of the classic members.
@@ -564,6 +581,7 @@ impl Group {
         }
         (self.current.generation, self.current.protocol) =
             (self.current.generation.checked_add(1).unwrap_or(1), self.elect_protocol());
+        self.rebalances += 1;
         self.phase = Phase::CompletingRebalance { deadline: self.rebalance_deadline(cx) };
         for member in self.members.values_mut() {
             (member.info.assignment, member.has_missed_generation) =

@@ -150,6 +150,11 @@ impl Ledger {
         }
     }
 
+    /// The memory that all connections hold.
+    pub(crate) fn used_bytes(&self) -> usize {
+        self.usage.iter().sum()
+    }
+
     /// Adds a connection. The returned receiver completes when the connection must be closed for its memory.
     pub(crate) fn connect(&mut self, account: PrincipalId) -> (ConnectionId, oneshot::Receiver<()>) {
         let id = ConnectionId { account, number: self.next_number() };

@@ -17,6 +17,10 @@ impl SubscriptionMemory {
         SubscriptionMemory { bytes_max, used_bytes: 0, client_bytes: BTreeMap::new() }
     }
 
+    pub(super) fn used_bytes(&self) -> usize {
+        self.used_bytes
+    }
+
     /// Changes the memory of one connection of `principal`. Returns its new size, which is 0 if growing to `new_bytes`
     /// would exceed the client's fair share.
     pub(super) fn resize(&mut self, principal: PrincipalId, old_bytes: usize, new_bytes: usize) -> usize {

@@ -92,6 +92,11 @@ impl Subscriptions {
         Subscriptions { changes: Arc::default(), registry: Mutex::new(registry) }
     }
 
+    /// The memory that the subscriptions retain.
+    pub(crate) fn used_bytes(&self) -> usize {
+        lock(&self.registry).memory.used_bytes()
+    }
+
     /// Marks subscriptions whenever their partitions change. Never returns.
     pub(crate) async fn run(&self) {
         std::future::poll_fn(|cx| {

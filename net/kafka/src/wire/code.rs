@@ -8,8 +8,25 @@ use tidelog_node::{Error, Outcome, RequestError};
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Code(pub i16);
 
-#[allow(missing_docs, reason = "Kafka's own pages describe the codes")]
-impl Code {
+/// Declares the codes as constants of [`Code`], and derives their names.
+macro_rules! codes {
+    ($(pub const $name:ident: Code = Code($number:literal);)*) => {
+        #[allow(missing_docs, reason = "Kafka's own pages describe the codes")]
+        impl Code {
+            $(pub const $name: Code = Code($number);)*
+
+            /// The name of the code in the metrics.
+            pub(crate) fn name(self) -> &'static str {
+                match self {
+                    $(Code::$name => stringify!($name),)*
+                    _ => "OTHER",
+                }
+            }
+        }
+    };
+}
+
+codes! {
     pub const NONE: Code = Code(0);
     pub const OFFSET_OUT_OF_RANGE: Code = Code(1);
     pub const CORRUPT_MESSAGE: Code = Code(2);
@@ -72,7 +89,9 @@ impl Code {
     pub const STALE_MEMBER_EPOCH: Code = Code(113);
     pub const MISMATCHED_ENDPOINT_TYPE: Code = Code(114);
     pub const INVALID_REGULAR_EXPRESSION: Code = Code(128);
+}
 
+impl Code {
     pub(crate) fn with_message(self, reason: impl ToString) -> Rejection {
         Rejection { code: self, message: Some(reason.to_string()) }
     }
@@ -89,6 +108,9 @@ impl Wire for Code {
         i16::read(input).map(Code)
     }
     fn write(&self, out: &mut Encoder) {
+        if *self != Code::NONE && !out.errors.contains(self) {
+            out.errors.push(*self);
+        }
         self.0.write(out);
     }
 }

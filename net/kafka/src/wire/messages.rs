@@ -40,7 +40,8 @@ macro_rules! messages {
             pub const KEY: i16 = $key;
 
             impl ApiRequest for Request {
-                const API: Api = Api { key: KEY, versions: $versions, flexible_from: $flexible };
+                const API: Api =
+                    Api { name: stringify!($api), key: KEY, versions: $versions, flexible_from: $flexible };
                 type Response = Response;
             }
 

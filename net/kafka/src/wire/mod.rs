@@ -19,6 +19,8 @@ const ZERO_COPY_BYTES_MIN: usize = 4096;
 /// A Kafka API, that is, a type of request.
 #[derive(Clone, Debug)]
 pub struct Api {
+    /// The name in snake case, such as `list_offsets`.
+    pub name: &'static str,
     /// The API key.
     pub key: i16,
     /// The supported versions.
@@ -129,13 +131,25 @@ impl Decoder {
 pub struct Encoder {
     chunks: Vec<Bytes>,
     current_chunk: BytesMut,
+    /// The distinct error codes that have been written.
+    errors: Vec<Code>,
     version: i16,
     is_flexible: bool,
 }
 
 impl Encoder {
     /// Finishes the header and appends `message`. Returns the length-prefixed frame as a list of chunks.
-    pub fn frame(mut self, api: &Api, version: i16, message: &impl Wire) -> Vec<Bytes> {
+    pub fn frame(self, api: &Api, version: i16, message: &impl Wire) -> Vec<Bytes> {
+        self.frame_with_errors(api, version, message).0
+    }
+
+    /// Like [`Self::frame`], but also returns the distinct error codes in the message.
+    pub(crate) fn frame_with_errors(
+        mut self,
+        api: &Api,
+        version: i16,
+        message: &impl Wire,
+    ) -> (Vec<Bytes>, Vec<Code>) {
         (self.version, self.is_flexible) = (version, version >= api.flexible_from);
         // The ApiVersions response header never has tagged fields, because a client reads it before it knows the
         // supported versions.
@@ -146,7 +160,7 @@ impl Encoder {
         self.chunks.push(self.current_chunk.freeze());
         let length = self.chunks.iter().map(Bytes::len).sum::<usize>() as u32;
         self.chunks.insert(0, Bytes::copy_from_slice(&length.to_be_bytes()));
-        self.chunks
+        (self.chunks, self.errors)
     }
 
     /// Writes a length, or null for `None`. A flexible version stores the length plus one as a varint, and any other

@@ -19,6 +19,7 @@ mod listeners;
 mod login_exchange;
 mod logins;
 mod memory;
+mod metrics;
 mod random;
 mod records;
 mod scram_client;

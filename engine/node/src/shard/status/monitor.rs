@@ -10,7 +10,7 @@ use crate::control::ReplicaSizes;
 use crate::mailbox::metrics::SharedMetrics;
 use crate::model::options::Options;
 use crate::model::space::format_rounded_size;
-use crate::request::{Alarm, AlarmKind, ShardReport, WaitStatus};
+use crate::request::{Alarm, AlarmKind, CompactionFailure, GroupStall, ShardReport, WaitStatus};
 use crate::shard::files::steady_clock::SteadyClock;
 use crate::shard::open_wal::OpenWal;
 use std::collections::{BTreeMap, VecDeque};
@@ -37,6 +37,8 @@ const SKEW_MS_MAX: u64 = 1000;
 const CORRUPTION_ALARM_DURATION: Duration = Duration::from_secs(600);
 /// A move raises an alarm if it makes no progress this long.
 const MOVE_STUCK_AFTER: Duration = Duration::from_secs(10);
+/// Compaction raises an alarm once this many attempts in a row have failed. One failure is normal after an election.
+const COMPACTION_ATTEMPTS_MAX: u64 = 3;
 /// A certificate raises an alarm in the last tenth of its lifetime, but at most two weeks before it expires. Automatic
 /// issuers renew it earlier than that.
 const RENEW_LIFETIME_DIVISOR: u64 = 10;
@@ -76,6 +78,7 @@ pub(in crate::shard) struct Monitor {
     /// A cursor raises an alarm if it retains this many bytes.
     cursor_bytes_max: u64,
     backup_age_max: Duration,
+    group_stall_max: Duration,
     local_node: NodeId,
     scan: ReplicaScan,
     /// How far the shard is from being ready after the start of its node. It stays `Done` once it has reached that.
@@ -106,6 +109,7 @@ impl Monitor {
             slow_round_trip: options.replication.election_timeout / 4,
             cursor_bytes_max: options.admin.cursor_bytes,
             backup_age_max: options.admin.backup_age,
+            group_stall_max: options.admin.group_stall,
             local_node: options.node,
             scan: ReplicaScan::default(),
             catch_up: CatchUp::InProgress,
@@ -242,6 +246,8 @@ impl Monitor {
             (AlarmKind::QuotaReached, self.check_quota(inputs)),
             (AlarmKind::BackupOld, self.check_backup_age(&report, inputs)),
             (AlarmKind::PossibleLoss, self.check_possible_loss(inputs)),
+            (AlarmKind::CompactionFailing, check_compaction(&report)),
+            (AlarmKind::GroupStuck, self.check_stuck_group(&report)),
         ];
         let local_alarms =
             local_alarms.into_iter().filter_map(|(kind, text)| Some(filled!(Alarm { kind, text: text? })));
@@ -466,6 +472,20 @@ impl Monitor {
             .then(|| format!("the last complete backup began {:.1} h ago", age.as_secs_f64() / 3600.0))
     }
 
+    fn check_stuck_group(&self, report: &ShardReport) -> Option<String> {
+        let GroupStall { group, topic, partition, lag_records, stalled_ms, .. } =
+            report.kafka.as_ref()?.groups.longest_stall.as_ref()?;
+        let stalled_for = Duration::from_millis(*stalled_ms);
+        // A client chooses the group's name, so the name is escaped.
+        (stalled_for >= self.group_stall_max).then(|| {
+            format!(
+                "consumer group {group:?} has made no progress in {topic}/{partition} for {} s, and its lag there \
+                 is {lag_records}",
+                stalled_for.as_secs()
+            )
+        })
+    }
+
     fn check_cursor_lag(&self, inputs: &AlarmInputs<'_>) -> Option<String> {
         let bytes = self.scan.last.replicas.cursor_bytes;
         let (id, name) = self.scan.last.cursor.filter(|_| bytes >= self.cursor_bytes_max)?;
@@ -477,6 +497,13 @@ impl Monitor {
             format_rounded_size(bytes)
         ))
     }
+}
+
+fn check_compaction(report: &ShardReport) -> Option<String> {
+    let CompactionFailure { topic, attempts, error, .. } =
+        report.kafka.as_ref()?.compaction.worst_failure.as_ref()?;
+    (*attempts >= COMPACTION_ATTEMPTS_MAX)
+        .then(|| format!("the compaction of log {topic} has failed {attempts} times in a row: {error}"))
 }
 
 fn check_inaccessible_files(open: &OpenWal) -> Option<String> {

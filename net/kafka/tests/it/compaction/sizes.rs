@@ -1,10 +1,12 @@
 //! Tests of the disk space and the time that compaction takes.
 
 use super::*;
+use crate::metrics::{alarm, gateway_report};
 use rand_xoshiro::Xoshiro256PlusPlus;
 use rand_xoshiro::rand_core::{Rng, SeedableRng};
 use tidelog::LogOptions;
 use tidelog::logs::LogChange;
+use tidelog::status::AlarmKind;
 
 const MIB: u64 = 1 << 20;
 
@@ -111,6 +113,27 @@ fn cycle_runs_only_if_its_survivors_fit() {
     produce(&mut harness, &mut produced, 0..1792, 0);
     harness.wait(60 * SECOND);
     assert!(topic_bytes(&mut harness) < MIB);
+}
+
+#[test]
+fn backlog_and_failures_are_reported_until_cycle_succeeds() {
+    let mut produced = Records::new();
+    let mut harness = broker_with_half_full_disk(&mut produced);
+    enable_compaction(&mut harness);
+    harness.wait(30 * SECOND);
+    let report = gateway_report(&harness, 1).compaction;
+    assert!(report.dirty_bytes >= 112 * MIB && report.failures >= 3 && report.cycles == 0, "{report:?}");
+    let text = alarm(&harness, 1, AlarmKind::CompactionFailing).unwrap();
+    assert!(
+        text.contains("log orders has failed") && text.contains("the disks have room for only"),
+        "{text}"
+    );
+
+    produce(&mut harness, &mut produced, 0..1792, 0);
+    harness.wait(60 * SECOND);
+    let report = gateway_report(&harness, 1).compaction;
+    assert!(report.dirty_bytes < MIB && report.cycles > 0 && report.due_partitions == 0, "{report:?}");
+    assert_eq!(alarm(&harness, 1, AlarmKind::CompactionFailing), None);
 }
 
 /// Other data takes the space that the cycle has counted on.
