@@ -1,5 +1,6 @@
-//! `tidelog top`: rates, latencies, lag and disks by node and shard, and the busiest logs.
+//! `tidelog top`: rates, latencies, lag and disks by node and shard, the busiest logs, and the load from clients.
 
+mod clients;
 mod sample;
 #[cfg(feature = "top")]
 mod screen;
@@ -20,12 +21,16 @@ pub(crate) const EXAMPLES: &str = "Examples:
   tidelog top --cluster 127.0.0.1:7101
   tidelog top --count 1 --output json --cluster 127.0.0.1:7101
 
-Press s to show or hide the shards (a node's worker threads), the arrow keys to scroll, and q to quit. Without a \
-terminal, or with --count, the samples are printed one after another.
+Press s to show or hide the shards (a node's worker threads), the arrow keys to scroll, tab to move the next table up, \
+and q to quit. Without a terminal, or with --count, the samples are printed one after another.
 
 `leads` is the number of partitions that a node leads. `p50` and `p99` are append latencies, and `sync p99` is the \
 latency of durable disk writes; all three are upper bounds that may be up to 50% too high. `busy` is the utilization \
-of the busiest shard, and `lag` is the number of entries that the node has not yet acknowledged to its leaders.";
+of the busiest shard, and `lag` is the number of entries that the node has not yet acknowledged to its leaders.
+
+Further tables show the requests of native, Kafka and embedded clients, and the Kafka brokers, APIs and consumer \
+groups. `to compact` is the size of the records that are not yet compacted. `stalled` is the time for which a group \
+has made no progress in a partition with a lag.";
 
 #[derive(clap::Args, Debug)]
 pub(crate) struct Args {

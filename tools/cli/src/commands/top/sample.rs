@@ -1,5 +1,6 @@
 //! The metrics that `tidelog top` shows, computed from the difference between two consecutive statuses of each node.
 
+use super::clients::ClientRows;
 use crate::health::Health;
 use crate::node_survey::{ClusterName, NodeReport};
 use serde::Serialize;
@@ -19,6 +20,8 @@ pub(super) struct Sample {
     pub(super) nodes: Vec<NodeRow>,
     /// The logs, with the busiest first.
     pub(super) logs: Vec<LogRow>,
+    #[serde(flatten)]
+    pub(super) clients: ClientRows,
 }
 
 #[derive(Serialize)]
@@ -76,6 +79,7 @@ impl Sampler {
                 .map(|report| self.node_row(report, &reports))
                 .collect(),
             logs: self.log_rows(&reports, seconds),
+            clients: ClientRows::between(&self.previous, &reports),
         };
         self.previous = reports;
         sample

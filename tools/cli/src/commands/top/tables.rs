@@ -1,6 +1,7 @@
 //! The table rows of `tidelog top`, and their non-interactive output as text lines.
 
 use super::sample::{Load, Sample};
+use crate::health::format_age;
 use crate::output::{Printer, human_size};
 
 /// The titles and widths of the columns of the node table.
@@ -18,8 +19,28 @@ pub(super) const NODE_COLUMNS: [(&str, u16); 11] = [
     ("free", 8),
 ];
 /// The titles and widths of the columns of the log table.
-pub(super) const LOG_COLUMNS: [(&str, u16); 4] =
-    [("log", 44), ("partitions", 11), ("records/s", 11), ("size", 11)];
+const LOG_COLUMNS: [(&str, u16); 4] = [("log", 44), ("partitions", 11), ("records/s", 11), ("size", 11)];
+const REQUEST_COLUMNS: [(&str, u16); 6] =
+    [("clients", 20), ("appends/s", 11), ("reads/s", 11), ("errors/s", 11), ("p50", 11), ("p99", 11)];
+const GROUP_COLUMNS: [(&str, u16); 5] =
+    [("Kafka group", 32), ("state", 19), ("lag", 6), ("stalled", 8), ("rebalances", 11)];
+const API_COLUMNS: [(&str, u16); 6] =
+    [("Kafka API", 18), ("requests/s", 10), ("p50", 6), ("p99", 6), ("errors/s", 8), ("top error", 27)];
+const BROKER_COLUMNS: [(&str, u16); 6] = [
+    ("Kafka broker", 20),
+    ("connections", 11),
+    ("in/s", 11),
+    ("out/s", 11),
+    ("memory", 11),
+    ("to compact", 11),
+];
+
+/// A table below that of the nodes.
+pub(super) struct Section {
+    /// The title and the width of each column.
+    pub(super) columns: &'static [(&'static str, u16)],
+    pub(super) rows: Vec<Vec<String>>,
+}
 
 /// The display options that the user has chosen.
 #[derive(Clone, Copy)]
@@ -31,7 +52,9 @@ impl View {
     pub(super) fn print(self, sample: &Sample, out: &mut Printer) -> std::io::Result<()> {
         out.line(format!("{} is {}", sample.cluster, sample.health.summary()))?;
         out.table(&NODE_COLUMNS.map(|(title, _)| title), self.node_rows(sample))?;
-        out.table(&LOG_COLUMNS.map(|(title, _)| title), log_rows(sample))
+        sections(sample).into_iter().try_for_each(|Section { columns, rows }| {
+            out.table(&Vec::from_iter(columns.iter().map(|(title, _)| *title)), rows)
+        })
     }
 
     pub(super) fn node_rows(self, sample: &Sample) -> Vec<Vec<String>> {
@@ -66,7 +89,19 @@ fn load_cells(name: String, load: &Load) -> Vec<String> {
     ]
 }
 
-pub(super) fn log_rows(sample: &Sample) -> impl Iterator<Item = Vec<String>> {
+/// Returns the tables below that of the nodes, except those without rows.
+pub(super) fn sections(sample: &Sample) -> Vec<Section> {
+    let sections = [
+        Section { columns: &LOG_COLUMNS, rows: log_rows(sample).collect() },
+        Section { columns: &REQUEST_COLUMNS, rows: request_rows(sample).collect() },
+        Section { columns: &GROUP_COLUMNS, rows: group_rows(sample).collect() },
+        Section { columns: &API_COLUMNS, rows: api_rows(sample).collect() },
+        Section { columns: &BROKER_COLUMNS, rows: broker_rows(sample).collect() },
+    ];
+    sections.into_iter().filter(|section| !section.rows.is_empty()).collect()
+}
+
+fn log_rows(sample: &Sample) -> impl Iterator<Item = Vec<String>> {
     sample.logs.iter().map(|row| {
         vec![
             row.log.clone(),
@@ -75,6 +110,64 @@ pub(super) fn log_rows(sample: &Sample) -> impl Iterator<Item = Vec<String>> {
             human_size(row.bytes),
         ]
     })
+}
+
+fn request_rows(sample: &Sample) -> impl Iterator<Item = Vec<String>> {
+    sample.clients.requests.iter().map(|(via, row)| {
+        vec![
+            via.clone(),
+            format_rate(row.appends_per_s),
+            format_rate(row.reads_per_s),
+            format_rate(row.errors_per_s),
+            format_micros(row.latencies.p50_us),
+            format_micros(row.latencies.p99_us),
+        ]
+    })
+}
+
+fn group_rows(sample: &Sample) -> impl Iterator<Item = Vec<String>> {
+    sample.clients.kafka_groups.iter().map(|row| {
+        vec![
+            // A client chooses the name, so it may contain control characters.
+            row.group.escape_debug().to_string(),
+            row.state.clone(),
+            format_compact(row.lag_records as f64),
+            if row.stalled_ms == 0 { "-".into() } else { format_age(row.stalled_ms) },
+            row.rebalances.to_string(),
+        ]
+    })
+}
+
+fn api_rows(sample: &Sample) -> impl Iterator<Item = Vec<String>> {
+    sample.clients.kafka_apis.iter().map(|(api, row)| {
+        let top_error = row.errors_per_s.iter().max_by(|(_, a), (_, b)| a.total_cmp(b));
+        vec![
+            api.clone(),
+            format_rate(row.requests_per_s),
+            format_micros(row.latencies.p50_us),
+            format_micros(row.latencies.p99_us),
+            format_rate(row.errors_per_s.values().sum()),
+            top_error.map_or("-".into(), |(code, _)| code.clone()),
+        ]
+    })
+}
+
+fn broker_rows(sample: &Sample) -> impl Iterator<Item = Vec<String>> {
+    sample.clients.kafka_brokers.iter().map(|row| {
+        vec![
+            row.node.to_string(),
+            row.connections.to_string(),
+            format_compact(row.received_bytes_per_s) + "B",
+            format_compact(row.sent_bytes_per_s) + "B",
+            human_size(row.memory_bytes),
+            human_size(row.dirty_bytes),
+        ]
+    })
+}
+
+/// Formats a rate so that it is shown as 0 only if nothing has happened.
+fn format_rate(per_second: f64) -> String {
+    format_compact(if per_second > 0.0 { per_second.max(1.0) } else { 0.0 })
 }
 
 /// Formats a number in at most five characters: `950`, `12.3k`, `456M`.
@@ -101,7 +194,7 @@ pub(super) mod tests {
     use super::*;
     use crate::health::tests::cluster;
     use std::time::Duration;
-    use tidelog::status::RequestReport;
+    use tidelog::status::{ApiReport, GroupReport, KafkaReport, RequestReport};
     use tidelog_types::filled;
 
     /// Returns a sample that covers two seconds in which node 1 served 24,600 appends of 700 µs each, and the log
@@ -112,7 +205,9 @@ pub(super) mod tests {
         let mut reports = [cluster(), cluster()];
         let mut earlier_requests = filled!(RequestReport { via: "kafka".into() });
         earlier_requests.append_us.add(900_000, 50_000);
+        earlier_requests.requests.insert("append".into(), 50_000);
         for reports in &mut reports {
+            reports[0].status.reports[0].kafka = Some(KafkaReport::default());
             reports[0].status.reports[0].traffic.requests = vec![earlier_requests.clone()];
         }
         let [first_reports, mut second_reports] = reports;
@@ -121,6 +216,22 @@ pub(super) mod tests {
         node.partitions[0].end.0 = 600;
         node.disk_free_bytes = Some(1023 << 29); // 511.5 GiB
         node.reports[0].traffic.requests[0].append_us.add(700, 24_600);
+        node.reports[0].traffic.requests[0].errors.insert("invalid".into(), 1);
+        let mut produces = filled!(ApiReport { errors: [("MESSAGE_TOO_LARGE".into(), 1)].into() });
+        produces.duration_us.add(900, 400);
+        let gateway = node.reports[0].kafka.insert(filled!(KafkaReport {
+            uptime_ms: 2000,
+            apis: [("Produce".into(), produces), ("Fetch".into(), ApiReport::default())].into(),
+            connections: 3,
+            received_bytes: 5000,
+        }));
+        let group = filled!(GroupReport {
+            group: "bill\ning".into(),
+            state: "Stable".into(),
+            lag_records: 1500,
+            stalled_ms: 9000
+        });
+        gateway.groups.most_lagging = [group].into();
         sampler.next(start, first_reports);
         sampler.next(start.after(Duration::from_secs(2)), second_reports)
     }
@@ -133,5 +244,19 @@ pub(super) mod tests {
             "1 0 12.3k 768µs 768µs 0B - 0% 0 0B 511.5GiB"
         );
         assert!(log_rows(&sample).any(|row| row.join(" ") == "orders 1 300 0B"));
+    }
+
+    #[test]
+    fn kafka_load_is_shown_with_errors_and_lag() {
+        let rows = sections(&busy_sample()).into_iter().skip(1).flat_map(|section| section.rows);
+        assert_eq!(
+            Vec::from_iter(rows.map(|row| row.join(" "))),
+            [
+                "kafka 12.3k 0 1 768µs 768µs",
+                "bill\\ning Stable 1.5k 9 s 0",
+                "Produce 200 1.0ms 1.0ms 1 MESSAGE_TOO_LARGE",
+                "1 3 2.5kB 0B 0B 0B"
+            ]
+        );
     }
 }
