@@ -345,64 +345,6 @@ async def cursor_behind(drill, node):
     yield Expected('cursor_behind', [node], variables={'CURSOR': 'reader', 'LOG': 'default', 'PARTITION': 0})
 
 
-def kcat(drill, *words):
-    return 'kcat', '-b', brokers(drill.rig), *words
-
-
-@contextlib.asynccontextmanager
-async def kafka_topic(drill, settings=None):
-    """Creates the topic `events`. Deletes it and the consumer groups afterwards, so that the other faults find the usual partitions."""
-    await Client(brokers(drill.rig)).create('events', settings=settings)
-    yield
-    await run_checked(*drill.rig.commands.line('log', 'delete', 'events', '--yes'))
-    await run(*drill.rig.commands.line('log', 'delete', '__consumer_offsets', '--internal', '--yes'))
-
-
-async def produce(drill, lines):
-    code, _, err = await run(*kcat(drill, '-Pt', 'events', '-K:'), input=lines)
-    require(code == 0, 'kcat cannot produce', err)
-
-
-async def use_kafka(drill):
-    """Produces a record, and consumes the topic in the group `billing`, which then commits and leaves."""
-    await produce(drill, b'key:first\n')
-    await run_checked(*kcat(drill, '-G', 'billing', '-e', '-Xauto.offset.reset=earliest', 'events'))
-
-
-@fault
-async def group_stuck(drill, node):
-    """The consumer has its partition, but stores no offset."""
-    async with kafka_topic(drill):
-        await use_kafka(drill)
-        hanging = kcat(drill, '-G', 'billing', '-q', '-Xenable.auto.offset.store=false', 'events')
-        with subprocess.Popen(hanging, stdout=subprocess.DEVNULL) as consumer:
-            try:
-                await produce(drill, b'key:second\n')
-                stall = await watch('the stall', lambda: drill.prometheus.call('query', query='tidelog_kafka_group_stalled_seconds > 9'), has_numbers)
-                coordinator = drill.rig.nodes[int(stall['result'][0]['metric']['node'])]
-                yield Expected('group_stuck', [coordinator], variables={'GROUP': 'billing'})
-            finally:
-                consumer.terminate()
-        await use_kafka(drill)
-        await watch('the group to recover', drill.prometheus.firing, lambda alerts: 'group-stuck' not in alerts)
-
-
-@fault
-async def compaction_failing(drill, node):
-    """The followers report that they have no room for a cycle, but their spare segments still take the appends."""
-    async with kafka_topic(drill, {'cleanup.policy': 'compact'}):
-        partition = next(it['partition'] for status in await drill.rig.commands.status() for it in status['partitions'] if it['log'] == 'events')
-        leader = await drill.rig.leader(partition)
-        followers = [voter for voter in await drill.voters(partition) if voter is not leader]
-        ballasts = [fill_disk(follower) for follower in followers]
-        await drill.wait_for_finding('disk_low', lambda nodes: nodes == ids(followers))
-        await produce(drill, b''.join(b'%d:%s\n' % (key, b'x' * 1000) for key in range(100)))
-        yield Expected('compaction_failing', [leader])
-        for ballast in ballasts:
-            ballast.unlink()
-        await watch('a successful cycle', drill.prometheus.firing, lambda alerts: 'compaction-failing' not in alerts, 120)
-
-
 @fault
 async def certificate_expires(drill, node):
     """The node reads its files in the directory of the CA, so the operator has nothing to copy."""
@@ -463,6 +405,63 @@ async def possible_loss(drill, node):
     yield Expected('possible_loss', drill.rig.nodes.values())
 
 
+def kcat(drill, *words):
+    return 'kcat', '-b', brokers(drill.rig), *words
+
+
+@contextlib.asynccontextmanager
+async def kafka_topic(drill, settings=None):
+    """Creates the topic `events`. Deletes it and the consumer groups afterwards, so that the other faults find the usual partitions."""
+    await Client(brokers(drill.rig)).create('events', settings=settings)
+    yield
+    await run_checked(*drill.rig.commands.line('log', 'delete', 'events', '--yes'))
+    await run(*drill.rig.commands.line('log', 'delete', '__consumer_offsets', '--internal', '--yes'))
+
+
+async def produce(drill, lines):
+    code, _, err = await run(*kcat(drill, '-Pt', 'events', '-K:'), input=lines)
+    require(code == 0, 'kcat cannot produce', err)
+
+
+async def use_kafka(drill):
+    """Produces a record, and consumes the topic in the group `billing`, which then commits and leaves."""
+    await produce(drill, b'key:first\n')
+    await run_checked(*kcat(drill, '-G', 'billing', '-e', '-Xauto.offset.reset=earliest', 'events'))
+
+
+@fault
+async def group_stuck(drill, node):
+    """The consumer has its partition, but stores no offset."""
+    async with kafka_topic(drill):
+        await use_kafka(drill)
+        hanging = kcat(drill, '-G', 'billing', '-q', '-Xenable.auto.offset.store=false', 'events')
+        with subprocess.Popen(hanging, stdout=subprocess.DEVNULL) as consumer:
+            try:
+                await produce(drill, b'key:second\n')
+                stall = await watch('the stall', lambda: drill.prometheus.call('query', query='tidelog_kafka_group_stalled_seconds > 9'), has_numbers)
+                coordinator = drill.rig.nodes[int(stall['result'][0]['metric']['node'])]
+                yield Expected('group_stuck', [coordinator], variables={'GROUP': 'billing'})
+            finally:
+                consumer.terminate()
+        await use_kafka(drill)
+        await watch('the group to recover', drill.prometheus.firing, lambda alerts: 'group-stuck' not in alerts)
+
+
+@fault
+async def compaction_failing(drill, node):
+    """The keys exceed the drill's `kafka.memory`, and the leader cannot create the file in which it sorts them."""
+    async with kafka_topic(drill, {'cleanup.policy': 'compact'}):
+        partition = next(it['partition'] for status in await drill.rig.commands.status() for it in status['partitions'] if it['log'] == 'events')
+        leader = await drill.rig.leader(partition)
+        await run_checked('chattr', '+i', leader.data)
+        await produce(drill, b''.join(b'%d:x\n' % key for key in range(40_000)))
+        failures = f'increase(tidelog_kafka_compaction_failures_total{{node="{leader.id}"}}[5s]) > 0'
+        await watch('a failed cycle', lambda: drill.prometheus.call('query', query=failures), has_numbers)
+        yield Expected('compaction_failing', [leader])
+        await run_checked('chattr', '-i', leader.data)
+        await watch('a successful cycle', drill.prometheus.firing, lambda alerts: 'compaction-failing' not in alerts, 120)
+
+
 @fault
 async def backup_old(drill, node):
     """This fault runs last, because it recurs by itself."""
@@ -489,7 +488,7 @@ async def monitoring(rig, faults=ALL_FAULTS):
     os.nice(-15)
     os.symlink(os.path.abspath(tidelog.BIN), f'{rig.root}/tidelog')
     timing = {'replication.heartbeat': '100ms', 'replication.election_timeout': '1s', 'replication.balance_after': '0s'}
-    settings = {**timing, 'admin.cursor_bytes': '1MiB', 'admin.backup_age': '25s', 'security.mode': 'plaintext'}
+    settings = {**timing, 'admin.cursor_bytes': '1MiB', 'admin.backup_age': '25s', 'kafka.memory': '16MiB', 'security.mode': 'plaintext'}
     rig.enable_certificates()
     await rig.start(6, [2] * 5, settings, CachedDisk, cuts=True, environment=environment, hooks={'scrub.every': '10s', 'admin.group_stall': '10s'})
     drill = Drill(rig)
