@@ -123,7 +123,7 @@ fn advice_for(kind: &str) -> &'static str {
             "Check the consumers of this group. `tidelog group describe` shows its members and offsets."
         }
         "compaction_failing" => {
-            "Fix the cause that the error names. Usually a replica's disk needs more free space."
+            "Fix the cause that the error names. Usually a disk needs more free space, or the log a higher quota."
         }
         "possible_loss" => {
             "List the partitions with `tidelog recover clear-alarm --dry-run`, check that your applications are not \

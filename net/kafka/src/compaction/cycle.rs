@@ -2,12 +2,14 @@
 //!
 //! If the log already has some entries of the cycle, both passes begin after them. That is enough, because a record is
 //! only ever superseded by a later one.
+//!
+//! Nothing predicts how well the survivors compress. If they would not fit uncompressed, both passes first run without
+//! appending anything, to measure them.
 
 use super::codecs::compress;
 use super::leader::{Entries, Failure, Leader};
 use super::sorter::Budget;
 use super::survivors::{Expiry, KeyScan, Survivors};
-use crate::batches::record_count;
 use bytes::Bytes;
 use tidelog_protocol::Description;
 use tidelog_protocol::carried::{SetBuilder, StoredRecord, visit_entry};
@@ -18,6 +20,15 @@ use tidelog_types::{
 const PAGE_BYTES: usize = 1 << 20;
 /// About the bytes that a record takes in a carried entry, apart from its key, value and headers.
 const RECORD_FRAMING_BYTES: usize = 10;
+
+/// The result of the first pass.
+struct Scanned {
+    /// The offset after the entries that were read.
+    end: Offset,
+    /// The stored size of those entries.
+    bytes: u64,
+    has_compressed_records: bool,
+}
 
 /// One leader's work on a cycle.
 pub(super) struct Cycle<'a> {
@@ -43,22 +54,48 @@ impl Cycle<'_> {
             start: last.offsets.end,
             end: last.cycle.end,
         });
-        let end = self.scan(&mut scan, unscanned).await?;
-        let mut builder = match open {
+        let scanned @ Scanned { end, .. } = self.scan(&mut scan, unscanned).await?;
+        match open {
             // A record that the scan had not seen would count as superseded.
             Some(last) if end < last.cycle.end => {
                 return Err(format!("the log has no record at offset {end}").into());
             }
-            Some(last) => SetBuilder::after(last, bounds.recovery_epoch, compress),
             None if end <= bounds.start || !is_worthwhile(end) => return Ok(None),
+            _ => {}
+        }
+        let new_builder = || match open {
+            Some(last) => SetBuilder::after(last, bounds.recovery_epoch, compress),
             None => {
                 let offsets = Offsets { start: bounds.start, end };
                 SetBuilder::new((random ^ random >> 64) as u64, offsets, bounds.recovery_epoch, compress)
             }
         };
-        let survivors = scan.finish(async |bytes| self.leader.pace(bytes).await).await?;
-        self.reserve(survivors.bytes()).await?;
-        self.carry(&mut builder, survivors).await?;
+        let pace = async |bytes| self.leader.pace(bytes).await;
+        let mut survivors = scan.finish(pace).await?;
+        let bytes_max = if open.is_some() { u64::MAX } else { self.set_bytes_max(&scanned) };
+        if scanned.has_compressed_records
+            && survivors.bytes() > bytes_max.min(self.description.cycle_room_bytes)
+        {
+            let bytes = self.measure(new_builder(), survivors).await?;
+            if bytes > bytes_max {
+                let reason = "more than the log's quota or retention by size allows";
+                return Err(format!(
+                    "the survivors would take {bytes} bytes once they are compressed again, {reason}"
+                )
+                .into());
+            }
+            self.leader.release_all();
+            let mut scan = KeyScan::new(expiry, self.leader.node.random(), budget);
+            if self.scan(&mut scan, Offsets { end, ..unscanned }).await?.end < end {
+                return Err("the log was trimmed during the cycle".into());
+            }
+            survivors = scan.finish(pace).await?;
+            self.reserve(bytes).await?;
+        } else {
+            self.reserve(survivors.bytes()).await?;
+        }
+        let mut builder = new_builder();
+        self.carry(&mut builder, survivors, async |entries| self.leader.append(entries).await).await?;
         let cycle = builder.cycle();
         let compaction = Compaction {
             cycle: cycle.number,
@@ -70,6 +107,28 @@ impl Cycle<'_> {
         };
         self.leader.end_cycle(compaction).await?;
         Ok(Some(Offsets { start: bounds.start, end: cycle.end }))
+    }
+
+    /// A producer may have compressed its records better than a cycle does. The new set may be more than a tenth larger
+    /// than what it replaces only if it neither locks producers out nor makes the retention remove records.
+    fn set_bytes_max(&self, scanned: &Scanned) -> u64 {
+        let Description { settings, bytes, .. } = self.description;
+        let limit = [settings.quota_bytes, settings.retention_bytes].into_iter().flatten().min();
+        let later_bytes = bytes.saturating_sub(scanned.bytes);
+        limit
+            .map_or(u64::MAX, |limit| limit.get().saturating_sub(later_bytes))
+            .max(scanned.bytes + scanned.bytes / 10)
+    }
+
+    /// Returns the size of the remaining entries of the cycle, without appending them.
+    async fn measure(&self, mut builder: SetBuilder, survivors: Survivors) -> Result<u64, Failure> {
+        let mut bytes = 0;
+        let count = async |entries: Vec<Bytes>| {
+            bytes += entries.iter().map(|entry| entry.len() as u64).sum::<u64>();
+            Ok(())
+        };
+        self.carry(&mut builder, survivors, count).await?;
+        Ok(bytes)
     }
 
     /// Reserves the space for `bytes` of survivors. The engine protects the disks in any case, but a cycle that it has to
@@ -109,26 +168,23 @@ impl Cycle<'_> {
         self.leader.pace(decoded_bytes.saturating_sub(payload.len())).await
     }
 
-    /// Notes the records of the entries that end within `offsets`, and returns the offset after those entries.
-    async fn scan(&self, scan: &mut KeyScan<'_>, offsets: Offsets) -> Result<Offset, Failure> {
-        let mut end = offsets.start;
-        while end < offsets.end {
-            let page = self.read(end).await?;
-            for entry @ (header, payload) in &page.entries {
+    /// Notes the records of the entries that end within `offsets`.
+    async fn scan(&self, scan: &mut KeyScan<'_>, offsets: Offsets) -> Result<Scanned, Failure> {
+        let mut scanned = Scanned { end: offsets.start, bytes: 0, has_compressed_records: false };
+        while scanned.end < offsets.end {
+            let page = self.read(scanned.end).await?;
+            for entry @ (header, _) in &page.entries {
                 if header.covered_offsets().end > offsets.end && self.description.compaction.open.is_none() {
-                    return Ok(end);
+                    return Ok(scanned);
                 }
-                // A record of a compressed batch is taken to have an equal share of that batch.
-                let compressed_bytes = payload.len().div_ceil(record_count(header, payload).max(1) as usize);
                 let note = |record: StoredRecord<'_>| {
-                    let plain_bytes = record.view.content_bytes() + RECORD_FRAMING_BYTES;
-                    let bytes =
-                        if record.codec > 0 { compressed_bytes.min(plain_bytes) } else { plain_bytes };
-                    Ok(scan.note(&record, bytes as u64)?)
+                    scanned.has_compressed_records |= record.codec > 0;
+                    Ok(scan.note(&record, (record.view.content_bytes() + RECORD_FRAMING_BYTES) as u64)?)
                 };
                 self.visit(entry, Offsets { start: page.offsets.start, end: offsets.end }, note).await?;
-                end = header.covered_offsets().end;
-                if end >= offsets.end {
+                scanned.end = header.covered_offsets().end;
+                scanned.bytes += header.record_bytes() as u64;
+                if scanned.end >= offsets.end {
                     break;
                 }
             }
@@ -136,11 +192,16 @@ impl Cycle<'_> {
                 break; // a trim has removed all records
             }
         }
-        Ok(end)
+        Ok(scanned)
     }
 
-    /// Appends the remaining entries of the cycle.
-    async fn carry(&self, builder: &mut SetBuilder, mut survivors: Survivors) -> Result<(), Failure> {
+    /// Builds the remaining entries of the cycle, and passes them to `emit`.
+    async fn carry(
+        &self,
+        builder: &mut SetBuilder,
+        mut survivors: Survivors,
+        mut emit: impl AsyncFnMut(Vec<Bytes>) -> Result<(), Failure>,
+    ) -> Result<(), Failure> {
         let Offsets { start: mut from, end } = builder.remaining();
         let mut last_appended_at = ReplicatedMs(0);
         while from < end {
@@ -153,11 +214,11 @@ impl Cycle<'_> {
                 };
                 self.visit(entry, Offsets { start: page.offsets.start, end }, carry).await?;
                 last_appended_at = header.carried().map_or(header.timestamp, |carried| carried.newest);
-                self.leader.append(builder.take_entries()).await?;
+                emit(builder.take_entries()).await?;
             }
             from = page.offsets.end;
         }
         builder.finish(end, last_appended_at)?;
-        self.leader.append(builder.take_entries()).await
+        emit(builder.take_entries()).await
     }
 }

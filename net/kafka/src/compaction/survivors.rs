@@ -114,7 +114,7 @@ pub(super) struct Survivors {
 }
 
 impl Survivors {
-    /// An estimate of the bytes that all survivors take in carried entries.
+    /// About the bytes that all survivors take in carried entries, if they are not compressed.
     pub(super) fn bytes(&self) -> u64 {
         self.bytes
     }

@@ -81,14 +81,18 @@ fn compress(codec: u8, records: &[u8]) -> Vec<u8> {
     }
 }
 
-fn keyed_batch(codec: u8, records: &[KeyValue]) -> Bytes {
+fn encode_records(records: &[KeyValue]) -> Vec<u8> {
     let encoded = (0..).zip(records).map(|(index, (key, value))| {
         // The attributes and the timestamp delta come first, and the number of headers last.
         let fields =
             [vec![0, 0], varint(index), nullable(key.as_deref()), nullable(value.as_deref()), vec![0]];
         nullable(Some(&fields.concat()))
     });
-    encode_batch(NO_PRODUCER, codec, records.len(), &compress(codec, &Vec::from_iter(encoded).concat()))
+    Vec::from_iter(encoded).concat()
+}
+
+fn keyed_batch(codec: u8, records: &[KeyValue]) -> Bytes {
+    encode_batch(NO_PRODUCER, codec, records.len(), &compress(codec, &encode_records(records)))
 }
 
 fn with_value(keys: impl Iterator<Item = u32>, value: Option<&Bytes>) -> Vec<KeyValue> {

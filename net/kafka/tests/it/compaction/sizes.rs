@@ -57,6 +57,48 @@ fn compressed_topic_does_not_grow_beyond_its_quota() {
     assert!(topic_bytes(&mut harness) <= bytes_before + bytes_before / 10);
 }
 
+/// Regression: the producer's LZ4 blocks were larger than those of a cycle, so the new set locked all producers out.
+#[test]
+fn cycle_waits_while_its_compression_would_exceed_the_quota() {
+    let mut harness = Harness::new(1, 1, &[]);
+    let mut produced = Records::new();
+    let value = noise(32 << 10);
+    produce_records(&mut harness, &mut produced, 3, with_value(0..100, Some(&value)));
+    let quota = topic_bytes(&mut harness) + MIB / 8;
+    harness.run(harness.net.cluster.alter_log(TOPIC, LogChange::new().quota(Some(quota)))).unwrap();
+    enable_compaction(&mut harness);
+    let entries_before = entry_count(&mut harness);
+    harness.wait(30 * SECOND);
+    assert_eq!(entry_count(&mut harness), entries_before, "no record is copied");
+    let text = alarm(&harness, 1, AlarmKind::CompactionFailing).unwrap();
+    assert!(text.contains("more than the log's quota"), "{text}");
+
+    produce(&mut harness, &mut produced, 0..95, 10);
+    harness.wait(60 * SECOND);
+    assert!(read(&mut harness, 1) == survivors(&produced));
+}
+
+/// Regression: the cycle's window of 2 MiB missed repetitions that the producer's window had found.
+#[test]
+fn zstd_keeps_repetitions_that_are_far_apart() {
+    let mut harness = Harness::new(1, 1, &[]);
+    let value = noise(300 << 10);
+    let gap = Bytes::from(vec![0; 900 << 10]);
+    let values = [&value, &gap, &gap, &gap, &value];
+    let records =
+        Vec::from_iter((0..).zip(values).flat_map(|(key, value)| with_value(key..key + 1, Some(value))));
+    let mut encoder = zstd::bulk::Compressor::new(3).unwrap();
+    encoder.set_parameter(zstd::zstd_safe::CParameter::WindowLog(23)).unwrap();
+    encoder.set_parameter(zstd::zstd_safe::CParameter::EnableLongDistanceMatching(true)).unwrap();
+    let compressed = encoder.compress(&encode_records(&records)).unwrap();
+    harness.produce(1, encode_batch(NO_PRODUCER, 4, records.len(), &compressed)).unwrap();
+    let bytes_before = topic_bytes(&mut harness);
+    enable_compaction(&mut harness);
+    harness.wait(14 * SECOND);
+    assert!(gateway_report(&harness, 1).compaction.cycles > 0);
+    assert!(topic_bytes(&mut harness) <= bytes_before + bytes_before / 10);
+}
+
 /// Regression: each new leader started over, and the copies of the interrupted cycles filled the disks.
 #[test]
 fn new_leaders_continue_the_cycle() {
