@@ -195,6 +195,8 @@ fn cycle_stops_before_the_disk_is_full_and_continues_later() {
     harness.cluster.world().set_capacity(1, Some(space.total_bytes - space.free_bytes + 48 * MIB));
     harness.wait(20 * SECOND);
     assert!(topic_bytes(&mut harness) > 65 * MIB, "the cycle has not ended");
+    let free_bytes = harness.cluster.world().disk_space(1).unwrap().free_bytes;
+    assert!(free_bytes >= 12 * MIB, "the cycle has left only {free_bytes} bytes");
     // The disk still has room for records.
     fill(&mut harness, &mut produced, 2000..2128);
 
