@@ -212,10 +212,11 @@ async def compacted_gaps(rig, system: System = 'tidelog'):
     topics = ['none', 'gzip', 'snappy', 'lz4', 'zstd']
     for topic in topics:
         await client.create(topic, settings={'cleanup.policy': 'compact', 'segment.ms': '1000', 'min.cleanable.dirty.ratio': '0.01', 'delete.retention.ms': '1000'})
-        await client.produce(topic, records, settings={'compression.type': topic})
+        # The time of a tombstone begins with the first cycle in which it is not the last record.
+        await client.produce(topic, [*records, dict(key=b'last', value=b'last')], settings={'compression.type': topic})
 
     async def is_compacted(topic):
-        # Kafka closes a segment only at an append, and neither system removes a tombstone that is the last record.
+        # Kafka closes a segment only at an append.
         await asyncio.sleep(2)
         await client.produce(topic, [dict(key=b'last', value=b'last')])
         found = await client.read(topic)
