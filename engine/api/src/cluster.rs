@@ -114,7 +114,14 @@ impl Cluster {
             let name = name?;
             let spec = options.spec()?;
             let id = LogId(call.cluster.backend.clock().unique_id());
-            let existing = match call.command(Command::create_log(id, name.as_str(), spec)).await {
+            let command = match options.properties() {
+                properties if properties.is_empty() => Command::create_log(id, name.as_str(), spec),
+                properties => {
+                    let (name, placement_nodes) = (name.as_str().into(), Default::default());
+                    Command::CreateTopic { log: id, name, spec, placement_nodes, properties }
+                }
+            };
+            let existing = match call.command(command).await {
                 Ok(view) => return Ok(Log::created(call.cluster, view.info)),
                 Err(Error::Log(LogRejection::Exists { .. })) => call.open(&name).await?,
                 Err(error) => return Err(error),
@@ -177,7 +184,11 @@ impl Cluster {
                 // The command is a compare-and-set: it applies only if the log still has the `expected` version.
                 let log = info.id;
                 let expected = Some(info.version);
-                let command = if spec.partitions > info.partitions.len() {
+                let properties = change.applied_to_properties(info.properties.clone());
+                let changes_properties = properties != info.properties;
+                let command = if changes_properties {
+                    Command::AlterTopic { log, expected: info.version, settings: spec.settings, properties }
+                } else if spec.partitions > info.partitions.len() {
                     let cursors = call.common_cursors(&info).await?;
                     let force = change.is_forced;
                     Command::GrowLog {
@@ -195,12 +206,44 @@ impl Cluster {
                     // A concurrent change won the race. Read the log's settings again, so that this change does not
                     // undo the concurrent change.
                     Err(Error::Log(LogRejection::VersionConflict { .. })) if !call.remaining().is_zero() => {}
+                    // That command cannot change the partitions and the replicas, so another one follows.
+                    Ok(_) if changes_properties => {}
                     result => break result?,
                 }
             };
             let info = call.wait_until_settled(altered_view).await?.ok_or_else(|| no_such_log(&name))?;
             Ok(Log::new(call.cluster, info))
         })
+    }
+
+    /// Sets the bucket to which [tiered logs](LogOptions::local_retention_age) move their old records:
+    /// `s3://BUCKET/PREFIX`, or the absolute path of a directory that all nodes share. It needs an admin's permissions.
+    ///
+    /// If the cluster has used another location before, the new one must have a copy of its objects. `None` stops all
+    /// uploads, and makes archived records unavailable until the bucket is set again. Embedded nodes need the crate
+    /// `tidelog-archive`.
+    pub fn set_archive(&self, url: Option<&str>) -> Pending<()> {
+        let request = Request::Write(Write::Command {
+            command: Command::SetArchive(url.map(Into::into)).encode().into(),
+        });
+        let call = self.start_call();
+        let checked = url.map_or(Ok(()), tidelog_metadata::ArchiveBucket::check_url);
+        Pending::start(async move {
+            checked.map_err(|reason| Error::invalid(InvalidReason::Other, reason))?;
+            call.send_with_retries(request, |reply| into_appended(reply).map(drop)).await
+        })
+    }
+
+    /// Returns the location of the [cluster's bucket](Self::set_archive), if it has one.
+    pub fn archive(&self) -> Pending<Option<String>> {
+        let call = self.start_call();
+        Pending::start(async move {
+            match call.run_query(Query::Archive).await? {
+                QueryResponse::Archive(bucket) => Ok(bucket.map(|bucket| bucket.url)),
+                _ => Err(Error::unexpected_reply()),
+            }
+        })
+        .read_only()
     }
 
     /// Deletes a log with all its records, and waits until no partition serves it. On a timeout, [`Error::Incomplete`]

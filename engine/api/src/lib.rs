@@ -144,11 +144,11 @@ pub mod public {
     /// The state of nodes and replicas, for monitoring.
     pub mod status {
         pub use tidelog_protocol::{
-            Alarm, AlarmKind, ApiReport, CompactionFailure, CompactionReport, CorruptionStatus,
-            FollowerStatus, GroupReport, GroupStall, GroupsReport, Histogram, KafkaReport, Metrics,
-            NodeStatus, PartitionStatus, PeerReport, QueueStatus, ReplicaCounts, ReplicaRole, RequestReport,
-            ScrubStatus, ShardReport, SlowBatchStatus, SnapshotProgress, Storage, TopicLag, Traffic,
-            WaitStatus,
+            Alarm, AlarmKind, ApiReport, ArchiveReport, CompactionFailure, CompactionReport,
+            CorruptionStatus, FollowerStatus, GroupReport, GroupStall, GroupsReport, Histogram, KafkaReport,
+            Metrics, NodeStatus, PartitionStatus, PeerReport, QueueStatus, ReplicaCounts, ReplicaRole,
+            RequestReport, ScrubStatus, ShardReport, SlowBatchStatus, SnapshotProgress, Storage, TopicLag,
+            Traffic, WaitStatus,
         };
         pub use tidelog_types::PossibleLoss;
     }

@@ -3,7 +3,7 @@
 use crate::Error;
 use core::num::NonZeroU64;
 use core::time::Duration;
-use tidelog_metadata::{LogRejection, LogSpec};
+use tidelog_metadata::{LocalRetention, LogRejection, LogSpec, Properties};
 use tidelog_types::{LogSettings, Suspended};
 
 /// The options of a new log: see [`Cluster::create_log`](crate::Cluster::create_log). Sizes are per partition.
@@ -61,7 +61,20 @@ impl LogOptions {
         LogOptions(self.0.retention_bytes(Some(bytes)))
     }
 
-    /// Rejects appends to a partition that has reached this size, counted as for [`Self::retention_bytes`].
+    /// Moves records that are older than this from the nodes' disks to the [cluster's
+    /// bucket](crate::Cluster::set_archive). Readers still see them, until the log's retention removes them. A log with
+    /// a state machine cannot be tiered.
+    pub fn local_retention_age(self, age: Duration) -> LogOptions {
+        LogOptions(self.0.local_retention_age(Some(age)))
+    }
+
+    /// Like [`Self::local_retention_age`], for the oldest records of a partition that exceeds this size on the disks.
+    pub fn local_retention_bytes(self, bytes: u64) -> LogOptions {
+        LogOptions(self.0.local_retention_bytes(Some(bytes)))
+    }
+
+    /// Rejects appends to a partition that has reached this size, counted as for [`Self::retention_bytes`]. Records in
+    /// the cluster's bucket do not count.
     pub fn quota(self, bytes: u64) -> LogOptions {
         LogOptions(self.0.quota(Some(bytes)))
     }
@@ -80,6 +93,11 @@ impl LogOptions {
     pub(crate) fn spec(&self) -> Result<LogSpec, Error> {
         self.0.applied_to(LogSpec::default())
     }
+
+    /// Returns the options that the cluster's metadata stores as properties.
+    pub(crate) fn properties(&self) -> Properties {
+        self.0.applied_to_properties(Properties::new())
+    }
 }
 
 /// A change to a log: see [`Cluster::alter_log`](crate::Cluster::alter_log). Options that are not set keep their
@@ -92,6 +110,8 @@ pub struct LogChange {
     replicas: Option<u32>,
     retention_age_ms: Option<Option<u64>>,
     retention_bytes: Option<Option<u64>>,
+    local_retention_age_ms: Option<Option<u64>>,
+    local_retention_bytes: Option<Option<u64>>,
     quota_bytes: Option<Option<u64>>,
     record_bytes_max: Option<u32>,
     require_fence: Option<bool>,
@@ -139,6 +159,17 @@ impl LogChange {
         LogChange { retention_bytes: Some(bytes), ..self }
     }
 
+    /// Sets the age at which records move to the cluster's bucket. Records that have moved stay there.
+    pub fn local_retention_age(self, age: Option<Duration>) -> LogChange {
+        let age_ms = age.map(|age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX));
+        LogChange { local_retention_age_ms: Some(age_ms), ..self }
+    }
+
+    /// Sets the size above which the oldest records move to the cluster's bucket. Records that have moved stay there.
+    pub fn local_retention_bytes(self, bytes: Option<u64>) -> LogChange {
+        LogChange { local_retention_bytes: Some(bytes), ..self }
+    }
+
     /// Sets the size at which appends are rejected.
     pub fn quota(self, bytes: Option<u64>) -> LogChange {
         LogChange { quota_bytes: Some(bytes), ..self }
@@ -158,6 +189,17 @@ impl LogChange {
     /// once.
     pub fn resume_retention(self) -> LogChange {
         LogChange { resumes_retention: true, ..self }
+    }
+
+    /// Returns the properties of a log with this change applied.
+    pub(crate) fn applied_to_properties(&self, mut properties: Properties) -> Properties {
+        if self.local_retention_age_ms.or(self.local_retention_bytes).is_some() {
+            let old = LocalRetention::of(&properties).unwrap_or_default();
+            let age_ms = self.local_retention_age_ms.unwrap_or(old.age_ms);
+            LocalRetention { age_ms, bytes: self.local_retention_bytes.unwrap_or(old.bytes) }
+                .store(&mut properties);
+        }
+        properties
     }
 
     /// Returns `spec` with this change applied.

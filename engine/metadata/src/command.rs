@@ -318,6 +318,16 @@ pub enum Command {
         /// The change.
         change: UserChange,
     },
+    /// Sets the location of the [bucket](crate::ArchiveBucket) for archived records. The bucket's id stays, so a new
+    /// location must have a copy of the old one. `None` forgets both.
+    SetArchive(Option<String>),
+    /// Records the id that a node has found in the bucket, unless the bucket has an id already or has moved.
+    IdentifyArchive {
+        /// The location at which the node has found the id.
+        url: String,
+        /// The id.
+        id: u64,
+    },
 }
 
 impl Command {
@@ -382,6 +392,7 @@ impl Command {
                 | Command::GrowLog { expected: Some(_), .. }
                 | Command::SealLog { .. }
                 | Command::RecordBackup { .. }
+                | Command::IdentifyArchive { .. }
                 | Command::RestoreKey { .. }
                 | Command::RestoreOwner { .. }
                 | Command::DeleteLog { .. }

@@ -27,6 +27,7 @@ use crate::registry::{DirectoryRegistration, NodeRegistry};
 use crate::rereplication::ClusterSettings;
 use crate::state_machines::{StateMachineInfo, StateMachineReport};
 use crate::table::{PartitionEntry, PartitionTable};
+use crate::tiering::ArchiveBucket;
 use crate::users::Users;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -64,6 +65,7 @@ pub struct PartitionMap {
     settings: ClusterSettings,
     access: Access,
     last_backup_ms: Option<u64>,
+    archive: Option<ArchiveBucket>,
 }
 
 impl PartitionMap {
@@ -411,6 +413,17 @@ impl PartitionMap {
                 had_state_machine
             }
             Command::RecordBackup { began_ms } => self.last_backup_ms.replace(began_ms) != Some(began_ms),
+            Command::SetArchive(url) => {
+                url.iter()
+                    .try_for_each(|url| ArchiveBucket::check_url(url))
+                    .map_err(|reason| Outcome::Rejected(reason.into()))?;
+                let id = self.archive.as_ref().and_then(|bucket| bucket.id);
+                std::mem::replace(&mut self.archive, url.map(|url| ArchiveBucket { url, id })) != self.archive
+            }
+            Command::IdentifyArchive { url, id } => {
+                let bucket = self.archive.as_mut().filter(|bucket| bucket.url == url && bucket.id.is_none());
+                bucket.map(|bucket| bucket.id = Some(id)).is_some()
+            }
             Command::RestoreOwner { log, owner } => self.restore_owner(log, owner),
             Command::NodeLeft(node) => self.mark_left(node),
             Command::NodeJoined(node) => self.joining.remove(&node),
@@ -461,6 +474,11 @@ impl PartitionMap {
             self.version += 1;
         }
         Ok(Outcome::Done { version: self.version })
+    }
+
+    /// The bucket for archived records, if the cluster has one.
+    pub fn archive(&self) -> Option<&ArchiveBucket> {
+        self.archive.as_ref()
     }
 
     /// The time at which the last complete backup began, in milliseconds since the Unix epoch.

@@ -91,6 +91,8 @@ pub enum Query {
     Users(PrincipalId),
     /// Lists the nodes that are leaving the cluster or have left it.
     RemovedNodes,
+    /// Returns the bucket for archived records.
+    Archive,
 }
 
 /// The response to a [`Query`].
@@ -189,6 +191,8 @@ pub enum QueryResponse {
     },
     /// Nodes that are leaving the cluster or have left it.
     RemovedNodes(Vec<NodeId>),
+    /// The bucket for archived records, if the cluster has one.
+    Archive(Option<crate::ArchiveBucket>),
 }
 
 /// Counts of a node's replicas, for a caller that waits until the node is drained, removed or replaced.
@@ -464,6 +468,7 @@ pub(crate) fn evaluate(
         }
         Query::LastGrowthVersion => QueryResponse::LastGrowthVersion(map.last_growth_version()),
         Query::FullNodes => QueryResponse::FullNodes(map.nodes().full_nodes().collect()),
+        Query::Archive => QueryResponse::Archive(map.archive().cloned()),
         Query::RemovedNodes => QueryResponse::RemovedNodes(map.removed_nodes().collect()),
         &Query::Partitions(first) => partitions_page(map, first),
         &Query::Nodes(first) => nodes_page(map, first),

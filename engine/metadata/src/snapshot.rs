@@ -10,7 +10,7 @@ use crate::{Core, GrantedTokens, PartitionMap};
 use std::io::{self, Cursor, Read};
 
 /// The version of the snapshot format.
-const SNAPSHOT_VERSION: u8 = 9;
+const SNAPSHOT_VERSION: u8 = 10;
 /// A chunk of length 0, which ends a list of pages in a snapshot.
 const END_MARKER: [u8; 4] = 0u32.to_le_bytes();
 

@@ -20,6 +20,7 @@
 //! ```
 
 mod admin;
+mod archive_report;
 mod batch;
 pub mod carried;
 mod coalesced;
@@ -43,6 +44,7 @@ mod routes;
 mod status;
 
 pub use admin::{Admin, AdminReply, AdmissionId};
+pub use archive_report::ArchiveReport;
 pub use batch::Batch;
 pub use coalesced::{COALESCED_APPENDS_MAX, COALESCED_BYTES_MAX, COALESCED_RECORD_BYTES_MAX};
 pub use error::{Outcome, RequestError, SessionScope};

@@ -5,8 +5,9 @@
 use core::time::Duration;
 use serde::{Deserialize, Serialize};
 use tidelog_types::{
-    Authority, Compaction, CompactionState, CursorName, Fence, LogSettings, NodeId, Offset, OffsetAndEpoch,
-    PackedName, RecoveryEpoch, ReplicatedMs, SessionId, SessionKey,
+    Archived, Authority, Compaction, CompactionState, CursorName, Expire, Fence, LogSettings, NodeId,
+    Offload, Offset, OffsetAndEpoch, PackedName, RecoveryEpoch, RecoveryEpochs, ReplicatedMs, SessionId,
+    SessionKey,
 };
 
 /// An operation that the leader of a partition executes. The response is sent once its effect is committed.
@@ -77,6 +78,12 @@ pub enum Operation {
         /// cleared, and the request is rejected as diverged.
         seen: RecoveryEpoch,
     },
+    /// Releases the entries of records that the archive has uploaded. The response is [`Bounds`].
+    #[doc(hidden)]
+    Offload(Offload),
+    /// Removes archived records, as the log's retention requires. The response is [`Bounds`].
+    #[doc(hidden)]
+    Expire(Expire),
 }
 
 impl Operation {
@@ -92,6 +99,8 @@ impl Operation {
             | Operation::BeginRecoveryEpoch(_)
             | Operation::CloseSession { .. }
             | Operation::Compact(_)
+            | Operation::Offload(_)
+            | Operation::Expire(_)
             | Operation::ClearAlarm { .. } => None,
         }
     }
@@ -149,7 +158,7 @@ pub struct Description {
     pub leader: NodeId,
     /// The range of committed records.
     pub bounds: Bounds,
-    /// An estimate of the stored size in bytes of the records from the start of the log onwards.
+    /// An estimate of the stored size in bytes of the records on the nodes' disks, from the start of the log onwards.
     pub bytes: u64,
     /// The settings that the partition enforces.
     pub settings: LogSettings,
@@ -159,6 +168,8 @@ pub struct Description {
     pub writer_token: Option<u64>,
     /// The cursors, ordered by name.
     pub cursors: Vec<Cursor>,
+    /// The records that have moved to the cluster's bucket, if there are any.
+    pub archived: Option<Archived>,
     /// The partition's replicated time. It is not sent over the network, so it is `None` unless the leader runs in this
     /// process.
     #[serde(skip)]
@@ -167,6 +178,10 @@ pub struct Description {
     #[doc(hidden)]
     #[serde(skip)]
     pub compaction: CompactionState,
+    /// Where each recovery epoch began. Like `time`, this is not sent over the network.
+    #[doc(hidden)]
+    #[serde(skip)]
+    pub recovery_epochs: RecoveryEpochs,
     /// The bytes that the disks allow a compaction cycle to append from now on. They are not sent over the network.
     #[doc(hidden)]
     #[serde(skip)]

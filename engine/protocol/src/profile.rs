@@ -260,6 +260,7 @@ impl Operation {
             Operation::AcquireWriter { .. } => (("acquire the writer", OwnLog, Always), Cost::call(200)),
             Operation::CloseSession { .. } => (("close a session", AppendLog, Never), cost.urgent()),
             Operation::Compact(_) => (("compact a log", Admin, Always), cost),
+            Operation::Offload(_) | Operation::Expire(_) => (("archive records", Admin, Always), cost),
             Operation::ClearAlarm { .. } => (("clear an alarm", Admin, Always), cost),
             Operation::BeginRecoveryEpoch(_) => (("begin a recovery epoch", Admin, Always), cost),
         }

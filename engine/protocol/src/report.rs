@@ -1,6 +1,6 @@
 //! Per-shard metrics and alarms for operators. The number of metrics does not depend on the number of partitions.
 
-use crate::{Histogram, KafkaReport, QueueStatus, RequestReport};
+use crate::{ArchiveReport, Histogram, KafkaReport, QueueStatus, RequestReport};
 use serde::{Deserialize, Serialize};
 use tidelog_types::NodeId;
 
@@ -143,6 +143,9 @@ pub struct ShardReport {
     /// The last report of the node's Kafka gateway, if it has one. Only shard 0 includes it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub kafka: Option<KafkaReport>,
+    /// The last report of the node's archive, if the cluster has a bucket or a tiered log. Only shard 0 includes it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub archive: Option<ArchiveReport>,
     /// The nodes with which the shard shares a partition.
     #[serde(skip)]
     pub peers: Vec<PeerReport>,
@@ -318,6 +321,8 @@ pub enum AlarmKind {
     CompactionFailing,
     /// A Kafka consumer group has a lag in a partition, and has long made no progress in it.
     GroupStuck,
+    /// The node cannot move records to the cluster's bucket, or cannot read them back.
+    ArchiveFailing,
     /// A kind that was added in a later version.
     #[default]
     #[serde(other)]
@@ -326,7 +331,7 @@ pub enum AlarmKind {
 
 impl AlarmKind {
     /// The kinds that this version reports, with their names in JSON, metrics and the log.
-    pub const NAMES: [(AlarmKind, &str); 21] = [
+    pub const NAMES: [(AlarmKind, &str); 22] = [
         (AlarmKind::DiskFull, "disk_full"),
         (AlarmKind::DiskLow, "disk_low"),
         (AlarmKind::NodeSlow, "node_slow"),
@@ -348,6 +353,7 @@ impl AlarmKind {
         (AlarmKind::RetentionSuspended, "retention_suspended"),
         (AlarmKind::CompactionFailing, "compaction_failing"),
         (AlarmKind::GroupStuck, "group_stuck"),
+        (AlarmKind::ArchiveFailing, "archive_failing"),
     ];
 
     /// Returns the name used in JSON, metrics and the log.

@@ -7,6 +7,7 @@
 //!   exactly one encoding. Decoders accept arbitrary bytes and return a typed error for invalid input.
 
 mod address;
+mod archived;
 mod batch;
 mod carried;
 mod checksum;
@@ -19,6 +20,7 @@ mod hash;
 mod ids;
 mod import;
 pub mod limits;
+mod lineage;
 mod little_endian;
 mod log;
 pub mod memory;
@@ -33,6 +35,7 @@ mod session_terms;
 mod slots;
 
 pub use address::{Address, InvalidAddress};
+pub use archived::{Archived, Expire, Offload, Prefix};
 pub use batch::{BatchError, BatchHead, BatchRecords, frame_record, frame_records, framed_bytes};
 pub use carried::{Carried, CarriedSet, Compaction, CompactionState, Cycle};
 pub use checksum::{CHECKSUM_NEUTRAL, checksum};
@@ -44,6 +47,7 @@ pub use ids::{
     ClusterId, Incarnation, NodeId, PartitionId, Sequence, SessionId, SessionKey, ShardId, Ticket,
 };
 pub use import::Import;
+pub use lineage::{Lineage, RecoveryEpochs};
 pub use little_endian::{u32_at, u64_at};
 pub use log::{CursorName, InvalidName, LogId, LogName, LogSettings, PackedName, Suspended};
 pub use offset::{Offset, OffsetAndEpoch, Offsets, RecoveryEpoch};

@@ -13,8 +13,8 @@
 use crate::checksum::CHECKSUM_NEUTRAL;
 use crate::limits::{PAYLOAD_BYTES_MAX, RECORD_ALIGN};
 use crate::{
-    BatchHead, Carried, CarriedSet, Fence, Generation, Import, Index, LogSettings, NodeId, Offset, Offsets,
-    PackedName, PartitionId, Position, RecordMs, ReplicatedMs, ResourceId, Sequence, SessionId, SessionKey,
+    BatchHead, Carried, Fence, Generation, Import, Index, LogSettings, NodeId, Offset, Offsets, PackedName,
+    PartitionId, Position, Prefix, RecordMs, ReplicatedMs, ResourceId, Sequence, SessionId, SessionKey,
     SessionTerms,
 };
 
@@ -320,12 +320,12 @@ pub enum Control {
     },
     /// Advances the start of the log.
     LogStart {
-        /// The first retained entry. No earlier entry contains a record that readers still see.
+        /// The first retained entry. Readers need no earlier entry.
         index: Index,
         /// The offset of the first record that readers see.
         offset: Offset,
-        /// In a compacted log, the entries that hold the records from `offset` up to the end of the set.
-        carried: Option<CarriedSet>,
+        /// In a compacted or a tiered log, where the first records from `offset` on are.
+        prefix: Prefix,
     },
     /// Seals the log, so that it accepts no more records.
     Seal,
@@ -411,10 +411,9 @@ impl Control {
             Control::AcquireWriter { key, expiry_ms, token, window } => {
                 session_words(key, [expiry_ms, token, window.into()])
             }
-            Control::LogStart { index, offset, carried } => {
-                let [first, last, end, bytes, oldest_tombstone] =
-                    carried.map_or([0; 5], CarriedSet::to_words);
-                [index.0, offset.0, first, last, end, bytes, oldest_tombstone]
+            Control::LogStart { index, offset, prefix } => {
+                let [word2, word3, word4, word5, word6] = prefix.to_words();
+                [index.0, offset.0, word2, word3, word4, word5, word6]
             }
             Control::Carried(carried) => carried.extension().0,
             Control::Seal | Control::Delete | Control::ClearAlarm => [0; 7],
@@ -452,11 +451,8 @@ impl Control {
                 Control::AcquireWriter { key, expiry_ms: word2, token: word3, window: word4.try_into().ok()? }
             }
             RecordKind::LogStart => {
-                let carried = match [word2, word3, word4, word5, word6] {
-                    [0, 0, 0, 0, 0] => None,
-                    words => Some(CarriedSet::from_words(words)?),
-                };
-                Control::LogStart { index: Index(word0), offset: Offset(word1), carried }
+                let prefix = Prefix::from_words([word2, word3, word4, word5, word6])?;
+                Control::LogStart { index: Index(word0), offset: Offset(word1), prefix }
             }
             RecordKind::Carried => Control::Carried(Carried::decode(extension)?),
             RecordKind::Seal => Control::Seal,

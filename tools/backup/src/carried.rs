@@ -48,7 +48,7 @@ impl SetCopy {
     ) -> Result<Option<SetCopy>> {
         let exported = remote.export(Offset::ZERO, Export::Tokens).await?;
         let set = exported.iter().find_map(|entry| match entry.header.control() {
-            Control::LogStart { offset, carried, .. } => Some((offset.max(bounds.start), carried?)),
+            Control::LogStart { offset, prefix, .. } => Some((offset.max(bounds.start), prefix.carried()?)),
             _ => None,
         });
         let Some((start, set)) = set.filter(|(start, set)| *start < set.end) else { return Ok(None) };

@@ -18,7 +18,7 @@ use tidelog_metadata::{Command, LogInfo, LogSpec, Properties};
 use tidelog_protocol::Cursor;
 use tidelog_types::record::records_in_buffers;
 use tidelog_types::{
-    Compaction, Control, Import, Index, LogId, LogName, LogSettings, Offset, Offsets, PrincipalId,
+    Compaction, Control, Import, Index, LogId, LogName, LogSettings, Offset, Offsets, Prefix, PrincipalId,
     RecordHeader, RecoveryEpoch, ReplicatedMs, Suspended,
 };
 
@@ -727,7 +727,7 @@ impl PartitionPlan {
     pub(crate) fn trailing_entries(&self) -> Bytes {
         let Offsets { start, end } = self.offsets();
         let tokens = self.saved.tokens.iter().map(|fence| Control::Import(Import::Token(*fence)));
-        let trim = Control::LogStart { index: Index::ZERO, offset: start, carried: None };
+        let trim = Control::LogStart { index: Index::ZERO, offset: start, prefix: Prefix::None };
         let seal = self.saved.bounds.sealed.then_some(Control::Seal);
         let to_ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX).max(1);
         let cursors = self.saved.cursors.iter().map(|cursor| Control::Cursor {

@@ -12,6 +12,7 @@ use super::compaction::CompactionRules;
 use super::log::control_entry;
 use super::overhead::Overhead;
 use super::rules::AdmissionRules;
+use super::tiering::TieringRules;
 use crate::partition::log::sessions::{PRODUCER_RETENTION_MS, SequenceStatus, SessionSlot};
 use crate::partition::proposal::{Admitted, Proposal, Receipt, Rejection};
 use crate::raft::Unavailable;
@@ -306,9 +307,14 @@ impl Replica {
             }
             Proposal::Trim { below, hint, authority } => rules.check_trim(below, hint, authority, now)?,
             Proposal::Compact { request, hint } => {
-                self.check_no_state_machine()?;
+                self.check_no_state_machine(Rejection::Compaction)?;
                 CompactionRules(self.raft.log()).check_compaction(request, hint, now)?
             }
+            Proposal::Offload { request, hint } => {
+                self.check_no_state_machine(Rejection::Tiering)?;
+                TieringRules(self.raft.log()).check_offload(request, hint)?
+            }
+            Proposal::Expire(request) => TieringRules(self.raft.log()).check_expire(request, now)?,
             Proposal::Seal { authority } => rules.check_seal(authority)?,
             Proposal::ClearAlarm { seen } => rules.check_clear_alarm(seen)?,
             Proposal::Delete => Some(Control::Delete),

@@ -13,12 +13,13 @@ use super::log::carried::CarriedEntry;
 use super::proposal::Rejection;
 use super::rules::AdmissionRules;
 use tidelog_types::{
-    Carried, CarriedSet, Compaction, CompactionState, Control, Cycle, Index, Offset, OffsetAndEpoch,
+    Carried, CarriedSet, Compaction, CompactionState, Control, Cycle, Index, Offset, OffsetAndEpoch, Prefix,
     RecoveryEpoch, ReplicatedMs, Suspended,
 };
 
 /// What a cycle may take beyond a tenth more than the quota, so that the headers of its entries fit into a tiny quota.
 const QUOTA_SLACK_BYTES: u64 = 1 << 10;
+const HAS_ARCHIVED: &str = "the log has archived records, which must expire or be trimmed first";
 
 impl Replica {
     /// The state of compaction at the end of the log, which may not be committed yet. This call visits the entries of
@@ -117,6 +118,7 @@ impl<'a> CompactionRules<'a> {
     /// Checks the first entry of a cycle.
     fn check_new_cycle(self, first: Carried) -> Result<(), Rejection> {
         let start = self.0.newest_state().start();
+        require(self.0.newest_state().archived().is_none(), HAS_ARCHIVED)?;
         // An entry of an open cycle may be among the unknown ones, and would be back after its repair.
         require(!self.0.sessions().has_unknown(), "the log has corrupt entries")?;
         require(self.open_cycle().is_none(), "another cycle has not ended, and must be continued")?;
@@ -142,6 +144,7 @@ impl<'a> CompactionRules<'a> {
             return Ok(None);
         }
         let end = rules.check_position(request.end)?;
+        require(state.archived().is_none(), HAS_ARCHIVED)?;
         require(
             state.carried().is_none_or(|set| set.last == request.replaces && set.end <= end),
             "another cycle has ended since this one began",
@@ -169,7 +172,7 @@ impl<'a> CompactionRules<'a> {
         // The search for the first needed entry is approximate, and must not keep the previous cycle's entries.
         let after_copies = log.carried().last_before(end).map_or(Index::ZERO, |entry| entry.index.next());
         let index = rules.first_needed(end, hint).max(after_copies).min(set.first);
-        Ok(Some(Control::LogStart { index, offset, carried: Some(set) }))
+        Ok(Some(Control::LogStart { index, offset, prefix: Prefix::Carried(set) }))
     }
 
     /// Returns the offset below which the log's retention removes the records of `set`.

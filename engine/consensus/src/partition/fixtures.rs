@@ -40,7 +40,11 @@ pub(crate) fn session(key: u128) -> Control {
 
 /// Returns the control content that moves the start of the log to the entry `first`, so earlier entries can be removed.
 pub(crate) fn log_start(first: u64) -> Control {
-    Control::LogStart { index: Index(first), offset: Offset(first.saturating_sub(1)), carried: None }
+    Control::LogStart {
+        index: Index(first),
+        offset: Offset(first.saturating_sub(1)),
+        prefix: tidelog_types::Prefix::None,
+    }
 }
 
 /// Returns the settings of a single voter.

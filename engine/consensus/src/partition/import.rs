@@ -80,7 +80,7 @@ impl Replica {
         if state.is_deleted() {
             return Err(Rejection::Deleted);
         } else if let Control::Carried(carried) = backup_entry.control {
-            self.check_no_state_machine()?;
+            self.check_no_state_machine(Rejection::Compaction)?;
             require(PartitionLog::is_valid_entry(backup_entry), "a carried entry must not take offsets")?;
             let bytes = blank_entry(RecordKind::Carried, payload_len, true).record_bytes;
             let read_in = backup_entry.position.generation.recovery_epoch();

@@ -4,8 +4,8 @@
 //! retention. It has two halves:
 //!
 //! - [`Replica`] decides which entries to create. `admission` detects retries, `rules` and `overhead` validate new
-//!   requests, `import` admits the entries of a backup, `retention` removes old records, and `compaction` replaces them
-//!   with the newest record of each key.
+//!   requests, `import` admits the entries of a backup, `retention` removes old records, `compaction` replaces them
+//!   with the newest record of each key, and `tiering` releases them once they are in a bucket.
 //! - [`PartitionLog`] (`log/`) follows the entries on every replica, and holds the state that those decisions need.
 //!   `restored` rebuilds it during WAL recovery, from a `checkpoint` and the records after it.
 
@@ -26,18 +26,20 @@ mod rules;
 mod session_ids;
 #[cfg(test)]
 mod tests;
+mod tiering;
 
 pub use admission::{ProposalBatch, RESERVED_ENTRIES};
 pub use config::Config;
 pub use limits::{FENCES_MAX, SESSIONS_MAX};
 pub use log::sessions::{NUMBERED_FENCES_MAX, RETRY_WINDOW, SEQUENCE_RANGES_MAX, SessionFault};
 pub use log::snapshot::{PartitionSnapshot, SnapshotMeta, SnapshotPoint};
-pub use log::state::{Cursor, ImportedState, Lineage, PartitionState};
+pub use log::state::{Cursor, ImportedState, PartitionState};
 pub use log::{Log, PartitionLog};
 pub use proposal::{Admitted, Proposal, Receipt, Rejection};
 pub use restored::{RestoreFault, RestoredState};
 pub use retention::RECLAIM_RATIO_MIN;
 pub use session_ids::SessionIds;
+pub use tidelog_types::Lineage;
 
 use crate::raft::{self, DurableState, LeadingView, Raft};
 use checkpoint::Checkpoint;
@@ -175,11 +177,11 @@ impl Replica {
         self.raft.log().committed_state()
     }
 
-    /// Rejects the compaction of a partition that has a state machine on any node, because that needs every record.
-    fn check_no_state_machine(&self) -> Result<(), Rejection> {
+    /// Rejects a request if the partition has a state machine on any node, because that needs every record in the WAL.
+    fn check_no_state_machine(&self, reject: fn(&'static str) -> Rejection) -> Result<(), Rejection> {
         let environment = self.raft.environment();
         if environment.has_state_machine || environment.is_log_only {
-            return Err(Rejection::Compaction("the partition has a state machine"));
+            return Err(reject("the partition has a state machine"));
         }
         Ok(())
     }

@@ -7,9 +7,9 @@ use crate::partition::limits::{FENCES_MAX, SESSIONS_MAX};
 use crate::raft::Unavailable;
 use tidelog_types::limits::CURSORS_MAX;
 use tidelog_types::{
-    Authority, BatchHead, Compaction, Control, CursorName, EntryMeta, Fence, Index, LogSettings, NodeId,
-    Offset, OffsetAndEpoch, Position, RecoveryEpoch, Sequence, SessionId, SessionKey, SessionRef,
-    SessionTerms,
+    Authority, BatchHead, Compaction, Control, CursorName, EntryMeta, Expire, Fence, Index, LogSettings,
+    NodeId, Offload, Offset, OffsetAndEpoch, Position, RecoveryEpoch, Sequence, SessionId, SessionKey,
+    SessionRef, SessionTerms,
 };
 
 /// A request to append an entry.
@@ -70,6 +70,15 @@ pub enum Proposal {
         /// An entry at or before the one that holds the first record after the cycle's entries, or [`Index::ZERO`].
         hint: Index,
     },
+    /// Releases the entries of records that are in the bucket.
+    Offload {
+        /// The uploaded records.
+        request: Offload,
+        /// An entry at or before the one that holds the first record after them, or [`Index::ZERO`].
+        hint: Index,
+    },
+    /// Removes archived records, as the log's retention requires.
+    Expire(Expire),
     /// Seals the log, so that it accepts no more records.
     Seal {
         /// The caller's fencing token, or a request to force the operation.
@@ -268,6 +277,9 @@ pub enum Rejection {
     /// A compaction cycle cannot continue, for the given reason.
     #[error("compaction rejected: {0}")]
     Compaction(&'static str),
+    /// Records cannot be archived, or cannot expire from the archive, for the given reason.
+    #[error("tiering rejected: {0}")]
+    Tiering(&'static str),
 }
 
 impl From<Unavailable> for Rejection {

@@ -98,7 +98,7 @@ impl Replica {
             }
         }
         // A trim may have moved the start offset into a later entry than the one that its log start names.
-        Some(Control::LogStart { index, offset: offset.max(state.start()), carried: None })
+        Some(AdmissionRules(self.raft.log()).log_start(index, offset.max(state.start())))
     }
 
     /// Returns the entry after the first retained corrupt entries, if their records may all be trimmed. Only that
@@ -127,7 +127,7 @@ impl Replica {
         }
         self.as_leader().check_capacity(0).ok()?;
         let state = self.raft.log().newest_state();
-        let log_start = Control::LogStart { index, offset: state.start(), carried: state.carried() };
+        let log_start = Control::LogStart { index, offset: state.start(), prefix: state.prefix() };
         Some(self.raft.append_control_entry(clock, control_entry(log_start), effects))
     }
 
@@ -142,7 +142,7 @@ impl Replica {
             && !state.is_restoring();
         let is_trimmed = match state.carried() {
             Some(set) => offset <= set.end && index <= set.first,
-            None => offset <= state.start() && state.start() > Offset::ZERO,
+            None => offset <= state.local_start() && state.local_start() > Offset::ZERO,
         };
         may_propose && is_trimmed && index > log.log_starts().highest() && index <= log.high_water()
     }

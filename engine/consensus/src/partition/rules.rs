@@ -8,11 +8,10 @@
 
 use crate::partition::log::Log;
 use crate::partition::log::sessions::FenceRejection;
-use crate::partition::log::state::Lineage;
 use crate::partition::proposal::Rejection;
 use tidelog_types::{
-    Authority, Control, CursorName, Fence, Index, Offset, OffsetAndEpoch, RecoveryEpoch, ReplicatedMs,
-    ResourceId,
+    Authority, Control, CursorName, Fence, Index, Lineage, Offset, OffsetAndEpoch, Prefix, RecoveryEpoch,
+    ReplicatedMs, ResourceId,
 };
 
 /// The number of bits below the recovery epoch in a writer token that the leader generates.
@@ -183,14 +182,21 @@ impl AdmissionRules<'_> {
     }
 
     /// Returns the control entry that makes the log start at `offset`, and releases the entries below `index`. If
-    /// `offset` is within the carried set of a compacted log, the rest of the set is retained instead.
+    /// `offset` is within the carried set of a compacted log, the rest of the set is retained instead. The
+    /// archived records from `offset` on stay archived.
     pub(super) fn log_start(self, index: Index, offset: Offset) -> Control {
-        let Some(set) = self.0.newest_state().carried().filter(|set| offset < set.end) else {
-            return Control::LogStart { index, offset, carried: None };
+        let state = self.0.newest_state();
+        let Some(set) = state.carried().filter(|set| offset < set.end) else {
+            let archived = state.archived().and_then(|archived| archived.remainder(state.start(), offset));
+            return Control::LogStart {
+                index,
+                offset,
+                prefix: archived.map_or(Prefix::None, Prefix::Archived),
+            };
         };
         let set = self.0.carried().remainder(set, offset);
         let index = self.first_needed(set.end, Index::ZERO).min(set.first);
-        Control::LogStart { index, offset, carried: Some(set) }
+        Control::LogStart { index, offset, prefix: Prefix::Carried(set) }
     }
 
     /// Returns the control entry for a seal, or `None` if the log is already sealed.

@@ -61,7 +61,11 @@ fn sample_state() -> RestoredState {
     restored.snapshot_mark(Position::new(Index(3), Generation(1)));
     restored.low_water(Index(2));
     restored.entry(&EntryMeta {
-        control: Control::LogStart { index: Index(4), offset: Offset(7), carried: None },
+        control: Control::LogStart {
+            index: Index(4),
+            offset: Offset(7),
+            prefix: tidelog_types::Prefix::None,
+        },
         ..entry(RecordKind::LogStart, 5, 10, (3, 3))
     });
     let range =
@@ -213,7 +217,11 @@ fn snapshot_point_payload_matches_documented_example() {
     restored.entry(&entry(RecordKind::Data, 2, 0, (1, 1)));
     restored.entry(&entry(RecordKind::Noop, 3, 5, (1, 3)));
     restored.entry(&EntryMeta {
-        control: Control::LogStart { index: Index(3), offset: Offset(5), carried: None },
+        control: Control::LogStart {
+            index: Index(3),
+            offset: Offset(5),
+            prefix: tidelog_types::Prefix::None,
+        },
         ..entry(RecordKind::LogStart, 4, 5, (3, 3))
     });
     restored.high_water(Index(4));

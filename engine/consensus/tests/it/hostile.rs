@@ -117,9 +117,11 @@ fn consistent_append() -> impl Strategy<Value = (Append, Vec<EntryMeta>)> {
                         offset,
                         batch: if is_data { BatchHead::ONE } else { BatchHead::NONE },
                         control: match control {
-                            Control::LogStart { offset: start, .. } if start.0 < 5 => {
-                                Control::LogStart { index: Index(prev_index + i), offset, carried: None }
-                            }
+                            Control::LogStart { offset: start, .. } if start.0 < 5 => Control::LogStart {
+                                index: Index(prev_index + i),
+                                offset,
+                                prefix: tidelog_types::Prefix::None,
+                            },
                             control => control,
                         },
                         timestamp: ReplicatedMs(5),

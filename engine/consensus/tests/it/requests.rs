@@ -8,10 +8,10 @@ use core::num::NonZeroU64;
 use core::str::FromStr;
 use tidelog_consensus::Proposal;
 use tidelog_types::{
-    Authority, BatchHead, Carried, Compaction, Control, CursorName, Cycle, EntryMeta, Fence, Import, Index,
-    KeyKind, LogSettings, Offset, OffsetAndEpoch, Offsets, PartitionId, PrincipalId, ProducerSequence,
-    RecordHeader, RecordKind, RecoveryEpoch, ReplicatedMs, ResourceId, Sequence, SessionId, SessionKey,
-    SessionRef, SessionTerms, Suspended,
+    Archived, Authority, BatchHead, Carried, Compaction, Control, CursorName, Cycle, EntryMeta, Expire,
+    Fence, Import, Index, KeyKind, LogSettings, Offload, Offset, OffsetAndEpoch, Offsets, PartitionId,
+    PrincipalId, ProducerSequence, RecordHeader, RecordKind, RecoveryEpoch, ReplicatedMs, ResourceId,
+    Sequence, SessionId, SessionKey, SessionRef, SessionTerms, Suspended,
 };
 
 /// The options of a command.
@@ -126,6 +126,21 @@ fn proposal<'a>(verb: &'a str, arguments: &'a [&'a str]) -> Result<(&'a str, Pro
             Proposal::Settings { version: number(version)?, settings: settings(Options(options))? }
         }
         ("clear-alarm", [seen]) => Proposal::ClearAlarm { seen: RecoveryEpoch(number(seen)?) },
+        ("offload", [from, end, options @ ..]) => {
+            let archived = Archived { end: Offset(number(end)?), bytes: 1000, ..Archived::default() };
+            let request = Offload {
+                from: position(from)?,
+                archived,
+                settings_version: Options(options).require("version")?,
+            };
+            Proposal::Offload { request, hint: Index::ZERO }
+        }
+        ("expire", [before, options @ ..]) => Proposal::Expire(Expire {
+            before: position(before)?,
+            newest: tidelog_types::ReplicatedMs(Options(options).get("newest")?.unwrap_or(0)),
+            remaining_bytes: Options(options).get("remaining")?.unwrap_or(0),
+            settings_version: Options(options).require("version")?,
+        }),
         ("compact", [end, options @ ..]) => {
             let options = Options(options);
             let request = Compaction {

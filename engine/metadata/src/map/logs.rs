@@ -280,6 +280,14 @@ impl PartitionMap {
                     .into(),
             );
         }
+        if log.local_retention().is_some() && (log.is_compacted() || spec.settings.until_snapshotted) {
+            let other = if log.is_compacted() {
+                "is compacted"
+            } else {
+                "retains its records until they are snapshotted"
+            };
+            return invalid(format!("the log {} cannot be tiered if it {other}", log.name));
+        }
         if log.is_compact() && spec.settings.has_retention() {
             return invalid(format!(
                 "the log {} has cleanup.policy=compact, which does not allow retention limits: change the policy first",

@@ -13,6 +13,7 @@
 use crate::api::backend::{BackendState, EmbeddedBackend};
 use crate::api::local_replica::LocalReplica;
 use crate::api::waits::{Ended, WaitServing};
+use crate::mailbox::archive::ArchiveReads;
 use crate::mailbox::events::Events;
 use crate::mailbox::forwarder::{Connect, Forwarder};
 use crate::mailbox::handle_counters::Caller;
@@ -26,8 +27,8 @@ use crate::mailbox::watermarks::Watch;
 use crate::model::partition_name::PartitionName;
 use crate::model::state_machine::StateMachine;
 use crate::request::{
-    ErrorKind, InvalidReason, KafkaReport, Metrics, NodeStatus, Read, Reply, Request, RequestError,
-    RequestKind, ShardReport,
+    ArchiveReport, ErrorKind, InvalidReason, KafkaReport, Metrics, NodeStatus, Read, Reply, Request,
+    RequestError, RequestKind, ShardReport,
 };
 use crate::runtime::OpenedNode;
 use crate::shard::MachineFactory;
@@ -351,6 +352,16 @@ impl Handles {
     /// Makes a report of the node's Kafka gateway part of the next reports of shard 0.
     pub fn publish_kafka_report(&self, report: KafkaReport) {
         self.shared.inboxes.first().metrics().publish_kafka_report(report);
+    }
+
+    /// Makes the shards pass their reads of archived records to the caller, which is the node's one archive.
+    pub fn archive_reads(&self) -> ArchiveReads {
+        self.shared.inboxes.archive_reads()
+    }
+
+    /// Makes a report of the node's archive part of the next reports of shard 0.
+    pub fn publish_archive_report(&self, report: ArchiveReport) {
+        self.shared.inboxes.first().metrics().publish_archive_report(report);
     }
 
     /// Tells the node's engines that the caller has stopped driving it.

@@ -84,7 +84,8 @@ impl Opening {
         Opening { has_threads: true, ..Opening::new(prepared.and_then(spawn)) }
     }
 
-    /// Runs `service` for as long as the node runs. The shards must not have started yet.
+    /// Runs `service` for as long as the node runs. If the shards have started already, the service may never
+    /// be told to stop. The call must precede the first poll.
     #[doc(hidden)]
     pub fn attach(&self, service: Arc<dyn Service>) {
         let Ok(shared) = &self.shared else { return service.stop() };

@@ -7,6 +7,7 @@
 //! While a shard cannot start another WAL write, it lets small appends accumulate, so that they wake it only in groups.
 //! Otherwise the shard would run an event-loop tick, and contend for the lock, for every few appends.
 
+use crate::mailbox::archive::{ArchiveMailbox, ShardLink};
 use crate::mailbox::handle_counters::Caller;
 use crate::mailbox::lifecycle::Lifecycle;
 use crate::mailbox::metrics::SharedMetrics;
@@ -14,7 +15,7 @@ use crate::mailbox::reply_to::{QueuedRequest, ReplyTo};
 use crate::mailbox::response::Responder;
 use crate::request::{ErrorKind, Request, RequestError, RequestKind, UnavailableReason, Write};
 use std::collections::VecDeque;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU8, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tidelog_io::Waker;
@@ -32,9 +33,15 @@ pub(super) struct SharedQueue {
     pub(super) unprocessed: AtomicUsize,
     /// The number of small appends that may accumulate without a wake-up. Senders read it under the lock.
     pub(super) wake_threshold: AtomicUsize,
-    /// Whether a caller has dropped (cancelled) a read since the shard last checked.
-    pub(super) has_cancelled_read: AtomicBool,
+    /// What has happened to reads since the shard last checked: [`READS_CANCELLED`] and [`READS_ARCHIVED`].
+    pub(super) read_events: AtomicU8,
+    pub(super) archive: ArchiveMailbox,
 }
+
+/// The flag that says that a caller has dropped (cancelled) a read.
+pub(crate) const READS_CANCELLED: u8 = 1;
+/// The flag that says that the archive has results.
+pub(crate) const READS_ARCHIVED: u8 = 2;
 
 #[derive(Debug, Default)]
 pub(super) struct Buffer {
@@ -121,8 +128,12 @@ impl Inbox {
 
     /// Notifies the shard that a caller has dropped a read.
     pub(crate) fn notify_cancelled_read(&self) {
-        self.shared.has_cancelled_read.store(true, Ordering::Release);
+        self.shared.read_events.fetch_or(READS_CANCELLED, Ordering::Release);
         self.wake();
+    }
+
+    pub(super) fn archive_link(&self) -> ShardLink {
+        ShardLink { shared: Arc::clone(&self.shared), waker: self.waker.clone() }
     }
 
     /// Wakes the shard to process the queued requests.

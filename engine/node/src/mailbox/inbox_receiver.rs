@@ -1,6 +1,7 @@
 //! [`InboxReceiver`]: the shard's end of its [`Inbox`], together with the other state that it shares with the rest of
 //! the process.
 
+use crate::mailbox::archive::ArchiveMailbox;
 use crate::mailbox::inbox::{Inbox, SharedQueue, stopped_error};
 use crate::mailbox::lifecycle::Lifecycle;
 use crate::mailbox::metrics::SharedMetrics;
@@ -33,11 +34,15 @@ impl InboxReceiver {
         InboxReceiver::default()
     }
 
-    /// Returns whether a caller has dropped a read since the last call.
+    /// Returns the flags for what has happened to reads since the last call.
     #[inline]
-    pub(crate) fn take_cancelled_read(&self) -> bool {
-        let flag = &self.shared.has_cancelled_read;
-        flag.load(Ordering::Relaxed) && flag.swap(false, Ordering::Acquire)
+    pub(crate) fn take_read_events(&self) -> u8 {
+        let flags = &self.shared.read_events;
+        if flags.load(Ordering::Relaxed) == 0 { 0 } else { flags.swap(0, Ordering::Acquire) }
+    }
+
+    pub(crate) fn archive(&self) -> &ArchiveMailbox {
+        &self.shared.archive
     }
 
     /// Returns the oldest requests, for the shard to pop. `on_received` sees each request once, before it is first

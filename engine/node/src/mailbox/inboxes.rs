@@ -1,5 +1,6 @@
 //! The inboxes of all shards of a node. A handle computes locally which shard serves a partition.
 
+use crate::mailbox::archive::ArchiveReads;
 use crate::mailbox::inbox::Inbox;
 use crate::model::router;
 use crate::request::{Metrics, ShardReport};
@@ -49,6 +50,13 @@ impl Inboxes {
         self.others
             .iter()
             .fold(self.first.metrics().load(), |total, inbox| total.merge(&inbox.metrics().load()))
+    }
+
+    /// Makes the shards pass their reads of archived records to the caller.
+    pub(crate) fn archive_reads(&self) -> ArchiveReads {
+        ArchiveReads::new(
+            std::iter::once(&self.first).chain(&*self.others).map(Inbox::archive_link).collect(),
+        )
     }
 
     /// The last report of each shard.

@@ -6,7 +6,7 @@
 //! report ([`ShardReport`]) is larger, so it is published under a lock, and only once a second.
 
 use crate::mailbox::handle_counters::{Caller, CallerCounts};
-use crate::request::{ErrorKind, KafkaReport, Metrics, RequestKind, ShardReport};
+use crate::request::{ArchiveReport, ErrorKind, KafkaReport, Metrics, RequestKind, ShardReport};
 use std::sync::atomic::{AtomicU64, Ordering, fence};
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -21,6 +21,8 @@ pub(crate) struct SharedMetrics {
     rejections: Mutex<CallerCounts>,
     /// A report of the Kafka gateway that the shard has not taken yet.
     kafka_report: Mutex<Option<KafkaReport>>,
+    /// The last report of the archive. It is `None` if the node runs no archive.
+    archive_report: Mutex<Option<ArchiveReport>>,
 }
 
 impl SharedMetrics {
@@ -78,6 +80,16 @@ impl SharedMetrics {
     /// Takes the gateway's report, unless there is no new one or the gateway holds the lock.
     pub(crate) fn take_kafka_report(&self) -> Option<KafkaReport> {
         self.kafka_report.try_lock().ok()?.take()
+    }
+
+    /// Leaves a report of the archive for the shard to include in its own.
+    pub(crate) fn publish_archive_report(&self, report: ArchiveReport) {
+        *self.archive_report.lock().unwrap_or_else(PoisonError::into_inner) = Some(report);
+    }
+
+    /// Returns the archive's last report. The archive holds the lock only to replace it.
+    pub(crate) fn archive_report(&self) -> Option<ArchiveReport> {
+        self.archive_report.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Returns the newest report.

@@ -8,6 +8,7 @@
 pub(crate) mod response {
     pub(crate) use tidelog_api::backend::{Responder, ResponseQueue};
 }
+pub(crate) mod archive;
 pub(crate) mod events;
 pub(crate) mod forwarder;
 pub(crate) mod handle_counters;

@@ -76,7 +76,10 @@ pub(super) fn request_error(
         Rejection::BelowStart { start } => RequestError::Truncated { first: start },
         Rejection::HeldByCursor { name, offset } => RequestError::HeldByCursor { name, offset },
         Rejection::Restoring => restoring_error(),
-        Rejection::Import(_) | Rejection::Compaction(_) | Rejection::Overhead { .. } => {
+        Rejection::Import(_)
+        | Rejection::Compaction(_)
+        | Rejection::Tiering(_)
+        | Rejection::Overhead { .. } => {
             RequestError::invalid(InvalidReason::NotPermitted, rejection.to_string())
         }
         Rejection::CursorsFull => RequestError::CursorsFull { limit: CURSORS_MAX as u64 },

@@ -18,6 +18,7 @@
 //! | [`WalLoad`] | the write rate of the WAL, to which background work yields |
 
 mod apply_threads;
+mod archived_reads;
 mod batch_delay;
 mod disk_monitor;
 mod full_disk_budget;
@@ -33,6 +34,7 @@ mod wal_load;
 pub(crate) use apply_threads::{
     ApplyThreads, CALL_STUCK_AFTER, CallHandle, CallingThread, Lane, RunningCall,
 };
+pub(crate) use archived_reads::{ArchivedRead, NO_ARCHIVE};
 pub(crate) use batch_delay::BatchDelay;
 pub(crate) use disk_monitor::{DiskChange, DiskMonitor, RemoteCommit};
 pub(crate) use full_disk_budget::FullDiskBudget;

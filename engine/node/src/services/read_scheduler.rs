@@ -10,6 +10,7 @@
 //! partition's high-water mark has stopped moving although entries wait for a majority.
 
 use super::PendingRead;
+use super::archived_reads::ArchivedReads;
 use super::sweeps::{SweepPermit, Sweeps};
 use super::wal_load::{CatchUpThrottle, WalLoad};
 use crate::mailbox::reply_to::ReplyTo;
@@ -102,6 +103,7 @@ pub(crate) struct ReadScheduler {
     repair_reads: usize,
     /// The number of outstanding requests to peers for replacements of this shard's corrupt entries.
     pub(crate) repair_fetches: FetchBudget,
+    pub(crate) archived: ArchivedReads,
     in_flight: BTreeMap<ReadId, ReadPurpose>,
     /// The number of client reads that this tick has handled, and their bytes.
     tick_reads: usize,
@@ -335,6 +337,7 @@ impl ReadScheduler {
                 _ => None,
             });
         in_flight
+            .chain(self.archived.abandon())
             .chain(std::mem::take(&mut self.client_queues).into_iter().flatten().map(|(_, request)| request))
             .collect()
     }

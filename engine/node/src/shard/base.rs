@@ -22,8 +22,10 @@ use crate::mailbox::reply_to::{QueuedRequest, ReplyTo};
 use crate::model::options::Options;
 use crate::model::transport::{Transport, TransportEvent};
 use crate::model::view::ShardEvent;
+use crate::request::ArchiveReport;
 use crate::request::{AlarmKind, Read, Reply, Request, ShardReport};
 use crate::services::ApplyThreads;
+use crate::services::NO_ARCHIVE;
 use std::collections::VecDeque;
 use tidelog_io::{Completion, Io, IoClass, IoTag, Wait};
 use tidelog_types::{Clock, Monotonic, ShardId, filled};
@@ -321,6 +323,15 @@ impl ShardBase {
         }
     }
 
+    /// Returns the report of the node's archive, if this is shard 0 and the cluster uses tiering.
+    fn archive_report(&self, map: Option<&tidelog_metadata::PartitionMap>) -> Option<ArchiveReport> {
+        let has_bucket = self.options.shard.get() == 0 && map.is_some_and(|map| map.archive().is_some());
+        match self.inbox.metrics.archive_report() {
+            Some(report) => Some(report).filter(|report| has_bucket || report.problem.is_some()),
+            None => has_bucket.then(|| filled!(ArchiveReport { problem: Some(NO_ARCHIVE.into()) })),
+        }
+    }
+
     /// Lets the monitor scan some more replicas, and gives it the figures for a report if a report is due.
     pub(super) fn run_monitor(&mut self, wal: WalView<'_>) {
         let now = self.clock.now;
@@ -347,6 +358,7 @@ impl ShardBase {
                 .last_report()
                 .kafka
                 .clone()),
+            archive: self.archive_report(map),
             queues: self.status(wal).shard_queue_statuses(),
             backup_age_ms: last_backup_ms.map(|backup_ms| self
                 .services

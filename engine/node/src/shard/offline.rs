@@ -80,7 +80,7 @@ impl OfflineShard<'_> {
         for event in std::mem::take(&mut self.base.network.events) {
             self.handle_event(io, event, shard_events);
         }
-        self.base.inbox.take_cancelled_read(); // only clears the flag, because no read can be waiting
+        self.base.inbox.take_read_events(); // only clears the flags, because no read can be waiting
         if self.base.has_inbox_work() {
             for _ in 0..self.base.begin_inbox() {
                 let Some(queued) = self.base.oldest_requests().pop_front() else { break };

@@ -13,7 +13,9 @@ use crate::services::{CallHandle, Lane};
 use bytes::Bytes;
 use std::time::Duration;
 use tidelog_consensus::Replica;
-use tidelog_types::{Control, Fence, Import, Index, Monotonic, Offset, Offsets, RecordHeader, filled};
+use tidelog_types::{
+    Control, Fence, Import, Index, Monotonic, Offset, Offsets, Prefix, RecordHeader, filled,
+};
 
 /// The maximum number of snapshots that a shard exports at once. Further clients get a busy error.
 const STREAMS_MAX: usize = 8;
@@ -267,7 +269,7 @@ fn export_tokens(replica: &PartitionReplica) -> Response {
     let set = state.carried().map(|set| Control::LogStart {
         index: set.first,
         offset: state.start(),
-        carried: Some(set),
+        prefix: Prefix::Carried(set),
     });
     let controls = tokens.map(|fence| Control::Import(Import::Token(fence))).chain(cursors).chain(set);
     entries_response(

@@ -562,15 +562,18 @@ fn description_decoding_ignores_added_settings() {
         Ok(Reply::Described(Box::new(Description { settings_version: 9, ..Description::default() })));
     let mut encoded = Vec::new();
     wire::encode_response(&mut encoded, 7, &described);
-    // Byte 12 is the length of the body, which starts at byte 32. Bytes 38 to 50 are its end: the default log settings
-    // (three absent limits, the 2 MiB record limit as a varint, and three zero bytes), version 9, no writer token and no
-    // cursors.
-    assert_eq!((encoded[12], &encoded[38..51]), (19, &[0, 0, 0, 0x80, 0x80, 0x80, 1, 0, 0, 0, 9, 0, 0][..]));
+    // Byte 12 is the length of the body, which starts at byte 32. Bytes 38 to 51 are its end: the default log settings
+    // (three absent limits, the 2 MiB record limit as a varint, and three zero bytes), version 9, no writer token, no
+    // cursors and no archived records.
+    assert_eq!(
+        (encoded[12], &encoded[38..52]),
+        (20, &[0, 0, 0, 0x80, 0x80, 0x80, 1, 0, 0, 0, 9, 0, 0, 0][..])
+    );
     // Simulate a newer node that adds a setting where the padding was.
-    (encoded[12], encoded[51]) = (20, 5);
+    (encoded[12], encoded[52]) = (21, 5);
     assert_eq!(wire::decode_responses(&encoded).next().unwrap().unwrap().response, described);
     // A body that is one byte shorter than the format is invalid.
-    (encoded[12], encoded[51]) = (18, 0);
+    (encoded[12], encoded[52]) = (19, 0);
     assert!(
         wire::decode_responses(&encoded).next().unwrap().is_err(),
         "a body without its last field must be rejected"

@@ -60,7 +60,7 @@ fn control_entries_round_trip_through_extension() {
         Control::ClearAlarm,
         Control::Skip { first: Index(3), last: Index(4) },
         Control::AcquireWriter { key, expiry_ms: 1, token: u64::MAX, window: 9 },
-        Control::LogStart { index: Index(71), offset: Offset(900), carried: None },
+        Control::LogStart { index: Index(71), offset: Offset(900), prefix: crate::Prefix::None },
         Control::Seal,
         Control::Import(Import::Gap { end: Offset(7) }),
         Control::Import(Import::SnapshotStart { end: Offset(7), chunks: 2 }),

@@ -167,7 +167,9 @@ fn for_command(command: Command, map: Option<&PartitionMap>) -> Requirement {
         Command::RestoreOwner { .. } => require_admin("restore a log's owner"),
         Command::Drain { .. } => require_admin("drain a node"),
         Command::SetMaintenance { .. } => require_admin("announce maintenance"),
-        Command::SetClusterSettings { .. } => require_admin("change cluster settings"),
+        Command::SetClusterSettings { .. } | Command::SetArchive(_) | Command::IdentifyArchive { .. } => {
+            require_admin("change cluster settings")
+        }
         Command::Remove { .. } => require_admin("remove a node"),
         Command::Move { .. } | Command::CancelMove(_) | Command::Freeze(_) => {
             require_admin("manage partition moves")
@@ -241,6 +243,7 @@ fn for_query(query: Query, map: Option<&PartitionMap>) -> Requirement {
         | Query::Nodes(_)
         | Query::FullNodes
         | Query::RemovedNodes
+        | Query::Archive
         | Query::Lifecycles(_) => see_map().with_work_us(LIST_US),
         Query::Progress(_) => see_map().with_work_us(map.map_or(0, |map| map.partition_count() as u64 / 16)),
         Query::Accounts(_) => {

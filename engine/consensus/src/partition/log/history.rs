@@ -84,6 +84,13 @@ impl StateHistory {
         committed_changes.any(|change| change.index > index && change.is_trim())
     }
 
+    /// Whether an entry that is not known to be committed leaves records in the bucket.
+    pub(crate) fn may_archive(&self) -> bool {
+        let mut uncommitted =
+            self.recent.iter().flat_map(|recent| recent.changes.range(recent.committed_count..));
+        uncommitted.any(StateChange::has_archived)
+    }
+
     /// Records the change of a new or repaired entry, unless it is already recorded.
     #[inline]
     pub(crate) fn insert(&mut self, entry: &EntryMeta) {
@@ -236,7 +243,11 @@ mod tests {
         let control = match number % 7 {
             0 => Control::None,
             1 => Control::AcquireWriter { key: SessionKey(0), expiry_ms: 0, token: index, window: 0 },
-            2 => Control::LogStart { index: Index(1), offset: Offset(index - 1), carried: None },
+            2 => Control::LogStart {
+                index: Index(1),
+                offset: Offset(index - 1),
+                prefix: tidelog_types::Prefix::None,
+            },
             3 => Control::Cursor { name, offset: None, expiry_ms: 0, token: 0 },
             4 if number > 30 => Control::Seal,
             _ => Control::Cursor {

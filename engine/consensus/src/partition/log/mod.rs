@@ -37,7 +37,8 @@ use sessions::{SessionFault, Sessions};
 use snapshot::{PartitionSnapshot, SnapshotMeta};
 use tidelog_types::limits::{CURSORS_MAX, KAFKA_RECORDS_MAX};
 use tidelog_types::{
-    BatchHead, Control, CursorName, EntryMeta, Import, Index, Offset, Position, RecordKind, ReplicatedMs,
+    BatchHead, Control, CursorName, EntryMeta, Import, Index, Offset, Position, Prefix, RecordKind,
+    ReplicatedMs,
 };
 
 /// The log of one replica, without the entries' bytes: Raft's view of it, and the state that the partition derives.
@@ -143,16 +144,22 @@ impl DerivedState for PartitionLog {
                 (RecordKind::Data, Control::None) => entry.batch.has_valid_count(),
                 (RecordKind::Noop | RecordKind::Configuration, Control::None) => has_no_records(),
                 // When a log start is committed, everything that it releases must be committed too.
-                (RecordKind::LogStart, Control::LogStart { index, offset, carried }) => {
+                (RecordKind::LogStart, Control::LogStart { index, offset, prefix }) => {
                     has_no_records()
                         && (Index(1)..=entry.position.index).contains(index)
                         && *offset <= entry.offset
-                        && carried.is_none_or(|set| {
-                            *index <= set.first
-                                && set.last < entry.position.index
-                                && *offset < set.end
-                                && set.end <= entry.offset
-                        })
+                        && match prefix {
+                            Prefix::None => true,
+                            Prefix::Carried(set) => {
+                                *index <= set.first
+                                    && set.last < entry.position.index
+                                    && *offset < set.end
+                                    && set.end <= entry.offset
+                            }
+                            Prefix::Archived(archived) => {
+                                *offset < archived.end && archived.end <= entry.offset
+                            }
+                        }
                 }
                 (RecordKind::Skip, Control::Skip { last, .. }) => {
                     has_no_records() && *last < entry.position.index

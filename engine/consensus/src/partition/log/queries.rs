@@ -65,7 +65,8 @@ impl Log {
         )
     }
 
-    /// Estimates the stored bytes of the records from `offset` on. Entries without records do not count.
+    /// Estimates the stored bytes of the records from `offset` on. Entries without records do not count, and
+    /// neither do archived records.
     pub fn record_bytes_from(&self, offset: Offset) -> u64 {
         let size = &self.derived().size;
         let end = self.end_at_least(self.last().index);
@@ -73,15 +74,19 @@ impl Log {
             Some(set) if offset < set.end => size
                 .estimate_data_bytes(set.end, end)
                 .saturating_add(self.carried().remainder(set, offset).bytes.get()),
-            _ => size.estimate_data_bytes(offset, end),
+            _ => size.estimate_data_bytes(
+                self.newest_state().archived().map_or(offset, |archived| archived.end.max(offset)),
+                end,
+            ),
         }
     }
 
-    /// A lower bound on the stored bytes of all records, which a quota limits.
+    /// A lower bound on the stored bytes of all local records, which a quota limits.
     #[inline]
     pub(crate) fn record_bytes_at_least(&self) -> u64 {
         let state = self.newest_state();
-        let (first, set_bytes) = state.carried().map_or((state.start(), 0), |set| (set.end, set.bytes.get()));
+        let (first, set_bytes) =
+            state.carried().map_or((state.local_start(), 0), |set| (set.end, set.bytes.get()));
         self.size().data_bytes_at_least(first).saturating_add(set_bytes)
     }
 
@@ -104,6 +109,17 @@ impl Log {
     /// entries, and also an uncommitted log start or an entry that was corrupt before this replica read it.
     pub fn may_await_compaction(&self) -> bool {
         self.carried().last().is_some() && (self.log_starts().is_pending() || self.sessions().has_unknown())
+    }
+
+    /// Whether an entry that is not known to be committed leaves records in the bucket.
+    pub fn may_archive(&self) -> bool {
+        self.derived().history.may_archive()
+    }
+
+    /// Whether the entries below `first` are known to have been released by a trim, although that trim may not be known
+    /// to be committed. Otherwise their records may be in the bucket.
+    pub fn is_released_by_trim(&self, first: Index) -> bool {
+        self.log_starts().highest() >= first && !self.may_archive() && self.unknown_trim_from(first).is_none()
     }
 
     /// Whether a request is the next one of its session, and so is not in the log yet.

@@ -39,7 +39,7 @@ impl SnapshotData for PartitionSnapshot {
     }
 
     fn replaces_entries(&self) -> bool {
-        self.state.carried().is_some()
+        self.state.prefix() != tidelog_types::Prefix::None
     }
 }
 
@@ -52,7 +52,7 @@ impl PartitionSnapshot {
         if sessions.covered_to() > covered_index {
             return Err(DecodeError::Contradiction("sessions"));
         }
-        if state.start() > end_offset || end_offset.0 > NUMBER_MAX {
+        if state.local_start() > end_offset || end_offset.0 > NUMBER_MAX {
             return Err(DecodeError::Contradiction("log start and end"));
         }
         Ok(PartitionSnapshot { sessions, end_offset, state })

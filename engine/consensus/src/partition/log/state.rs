@@ -13,13 +13,11 @@ use tidelog_types::limits::{CURSORS_MAX, HOLDS_MAX};
 use tidelog_types::memory::ConstDefault;
 use tidelog_types::record::Extension;
 use tidelog_types::{
-    CarriedSet, Control, CursorName, EntryMeta, Import, Index, LogSettings, Offset, OffsetAndEpoch,
-    PackedName, PossibleLoss, RecordKind, RecoveryEpoch, ReplicatedMs, ResourceId,
+    Archived, CarriedSet, Control, CursorName, EntryMeta, Import, Index, Lineage, LogSettings, Offset,
+    OffsetAndEpoch, PackedName, PossibleLoss, Prefix, RecordKind, RecoveryEpoch, RecoveryEpochs,
+    ReplicatedMs, ResourceId,
 };
 
-/// The maximum number of recovery epochs whose first offsets are retained. A position from an older epoch counts as
-/// diverged.
-const RECOVERY_EPOCHS_MAX: usize = 256;
 const INVALID: DecodeError = DecodeError::Contradiction("log start, settings, cursors or recovery epochs");
 
 /// A cursor, as the replicas of its partition store it.
@@ -53,20 +51,6 @@ pub struct ImportedState {
     pub received: u64,
 }
 
-/// The relation between a log and the records that a caller saw below a position.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Lineage {
-    /// The log has lost none of these records.
-    Shared,
-    /// The log has lost some of these records, or cannot tell whether it has.
-    Diverged {
-        /// The caller's records below this offset are still in the log's history.
-        end: Offset,
-    },
-    /// The position is from a recovery epoch that this state has not reached.
-    LaterEpoch,
-}
-
 /// The part of an entry that changes the state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct StateChange {
@@ -81,6 +65,11 @@ pub(crate) struct StateChange {
 impl StateChange {
     pub(crate) fn is_trim(&self) -> bool {
         matches!(self.control, Control::LogStart { .. })
+    }
+
+    /// Whether the entry is a log start after which some records are in the bucket.
+    pub(crate) fn has_archived(&self) -> bool {
+        matches!(self.control, Control::LogStart { prefix: Prefix::Archived(_), .. })
     }
 
     /// Whether a recovery epoch that begins with this entry raises the alarm. An operator's recovery begins with a
@@ -159,12 +148,11 @@ pub struct PartitionState {
     settings: LogSettings,
     /// In ascending order of name. Expired cursors stay until the next change.
     cursors: Vec<Cursor>,
-    /// The recovery epochs after epoch 0 in which the log has entries, each with its first offset, in ascending order.
-    recovery_epochs: Vec<(RecoveryEpoch, Offset)>,
+    recovery_epochs: RecoveryEpochs,
     possible_loss: Option<Box<PossibleLoss>>,
     imported: Option<Box<ImportedState>>,
-    /// The set, with the time at which its cycle ended.
-    carried: Option<Box<(CarriedSet, ReplicatedMs)>>,
+    /// The prefix, unless it is [`Prefix::None`]. A carried set comes with the time at which its cycle ended.
+    prefix: Option<Box<(Prefix, ReplicatedMs)>>,
 }
 
 impl ConstDefault for PartitionState {
@@ -177,10 +165,10 @@ impl ConstDefault for PartitionState {
         settings_version: None,
         settings: LogSettings::UNTIL_TRIMMED,
         cursors: Vec::new(),
-        recovery_epochs: Vec::new(),
+        recovery_epochs: RecoveryEpochs::NONE,
         possible_loss: None,
         imported: None,
-        carried: None,
+        prefix: None,
     };
 }
 
@@ -196,15 +184,33 @@ impl PartitionState {
         self.start
     }
 
+    /// Where the first records are, if their data entries have been released.
+    #[inline]
+    pub fn prefix(&self) -> Prefix {
+        self.prefix.as_ref().map_or(Prefix::None, |prefix| prefix.0)
+    }
+
+    /// The records that are in the bucket, if there are any.
+    #[inline]
+    pub fn archived(&self) -> Option<Archived> {
+        self.prefix.as_ref()?.0.archived()
+    }
+
+    /// The first record that readers see and that is not in the bucket.
+    #[inline]
+    pub fn local_start(&self) -> Offset {
+        self.archived().map_or(self.start, |archived| archived.end)
+    }
+
     /// The entries that hold the first records, if the log has been compacted.
     #[inline]
     pub fn carried(&self) -> Option<CarriedSet> {
-        self.carried.as_ref().map(|carried| carried.0)
+        self.prefix.as_ref()?.0.carried()
     }
 
     /// The time at which the cycle of the [carried set](Self::carried) ended, or 0 if there is no set.
     pub fn compacted_at(&self) -> ReplicatedMs {
-        self.carried.as_ref().map_or(ReplicatedMs(0), |carried| carried.1)
+        self.prefix.as_ref().map_or(ReplicatedMs(0), |prefix| prefix.1)
     }
 
     /// The fencing token that appends need, if the partition's writer has been acquired.
@@ -252,7 +258,12 @@ impl PartitionState {
 
     /// The recovery epoch that this state has reached.
     pub fn recovery_epoch(&self) -> RecoveryEpoch {
-        self.recovery_epochs.last().map_or(RecoveryEpoch(0), |(recovery_epoch, _)| *recovery_epoch)
+        self.recovery_epochs.current()
+    }
+
+    /// Where each recovery epoch began.
+    pub fn recovery_epochs(&self) -> &RecoveryEpochs {
+        &self.recovery_epochs
     }
 
     /// The records that the partition may have given up since an operator last cleared this alarm.
@@ -284,31 +295,12 @@ impl PartitionState {
 
     /// Checks whether the log's history still contains the records that a caller saw below `at`.
     pub fn lineage(&self, at: OffsetAndEpoch) -> Lineage {
-        let Some(recovery_epoch) = at.recovery_epoch else { return Lineage::Shared };
-        if recovery_epoch > self.recovery_epoch() {
-            return Lineage::LaterEpoch;
-        }
-        let next_slot = self.recovery_epochs.partition_point(|(epoch, _)| *epoch <= recovery_epoch);
-        let is_epoch_known = match next_slot.checked_sub(1).and_then(|slot| self.recovery_epochs.get(slot)) {
-            Some((epoch, _)) => *epoch == recovery_epoch,
-            // Epoch 0 is never listed. It counts as known unless the list is full, and so may have dropped epochs.
-            None => recovery_epoch == RecoveryEpoch(0) && self.recovery_epochs.len() < RECOVERY_EPOCHS_MAX,
-        };
-        // A second recovery can lose an entire epoch, and nothing records where that epoch diverged from this log.
-        let end = if is_epoch_known {
-            self.recovery_epochs.get(next_slot).map(|(_, first)| *first)
-        } else {
-            Some(Offset::ZERO)
-        };
-        end.filter(|end| *end < at.offset).map_or(Lineage::Shared, |end| Lineage::Diverged { end })
+        self.recovery_epochs.lineage(at)
     }
 
     pub(crate) fn apply(&mut self, change: &StateChange) {
         if change.recovery_epoch > self.recovery_epoch() {
-            if self.recovery_epochs.len() == RECOVERY_EPOCHS_MAX {
-                self.recovery_epochs.remove(0);
-            }
-            self.recovery_epochs.push((change.recovery_epoch, change.offset));
+            self.recovery_epochs.begin(change.recovery_epoch, change.offset);
             if change.raises_alarm() {
                 let loss =
                     PossibleLoss { first_offset: change.offset, recovery_epoch: change.recovery_epoch };
@@ -325,13 +317,20 @@ impl PartitionState {
             Control::AcquireWriter { token, .. } => {
                 (self.writer, self.awaits_new_writer) = (self.writer.max(token), false)
             }
-            Control::LogStart { offset, carried, .. } => {
+            Control::LogStart { offset, prefix, .. } => {
+                let carried = prefix.carried();
                 // A restore first imports a gap in place of the set's offsets, so the set must lower the start again.
                 let is_restored_set = carried.is_some() && self.is_restoring();
                 self.start = if is_restored_set { offset } else { self.start.max(offset) };
                 let is_same_set = carried.map(|set| set.last) == self.carried().map(|set| set.last);
                 let compacted_at = if is_same_set { self.compacted_at() } else { change.timestamp };
-                self.carried = carried.map(|set| Box::new((set, compacted_at)));
+                self.prefix = match prefix {
+                    Prefix::None => None,
+                    Prefix::Carried(_) => Some(Box::new((prefix, compacted_at))),
+                    Prefix::Archived(archived) => {
+                        (self.start < archived.end).then(|| Box::new((prefix, ReplicatedMs(0))))
+                    }
+                };
                 // An admin may trim past the cursors of backups, which then move to the new start.
                 let backup_cursors = self
                     .cursors
@@ -385,20 +384,25 @@ impl PartitionState {
     }
 
     /// An upper bound on the bytes that [`Self::encode`] appends.
-    pub(crate) const BYTES_MAX: usize = 8 * (32 + 10 * (CURSORS_MAX + HOLDS_MAX) + 2 * RECOVERY_EPOCHS_MAX);
+    pub(crate) const BYTES_MAX: usize =
+        8 * (32 + 10 * (CURSORS_MAX + HOLDS_MAX) + 2 * RecoveryEpochs::COUNT_MAX);
 
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         let flags = u64::from(self.deleted)
             | u64::from(self.imported.is_some()) << 1
             | u64::from(self.awaits_new_writer) << 2
-            | u64::from(self.carried.is_some()) << 3
-            | u64::from(self.possible_loss.is_some()) << 4;
+            | u64::from(self.carried().is_some()) << 3
+            | u64::from(self.possible_loss.is_some()) << 4
+            | u64::from(self.archived().is_some()) << 5;
         [self.start.0, self.writer, flags]
             .into_iter()
             .chain(self.imported.iter().flat_map(|state| [state.end.0, state.chunks, state.received]))
             .chain(
-                self.carried.iter().flat_map(|carried| carried.0.to_words().into_iter().chain([carried.1.0])),
+                self.carried()
+                    .into_iter()
+                    .flat_map(|set| set.to_words().into_iter().chain([self.compacted_at().0])),
             )
+            .chain(self.archived().into_iter().flat_map(Archived::to_words))
             .chain(self.possible_loss.iter().flat_map(|loss| [loss.first_offset.0, loss.recovery_epoch.0]))
             .chain([self.sealed.is_some().into()])
             .chain(self.sealed.map(Offset::get))
@@ -412,8 +416,9 @@ impl PartitionState {
             let cursor_words = [cursor.token, cursor.offset.0, cursor.expires.map_or(0, |time| time.0)];
             cursor.name.pack().to_words().into_iter().chain(cursor_words).for_each(|n| put_u64(out, n));
         }
-        put_u64(out, self.recovery_epochs.len() as u64);
+        put_u64(out, self.recovery_epochs.as_slice().len() as u64);
         self.recovery_epochs
+            .as_slice()
             .iter()
             .flat_map(|(recovery_epoch, first)| [recovery_epoch.0, first.0])
             .for_each(|n| put_u64(out, n));
@@ -425,8 +430,8 @@ impl PartitionState {
     /// If the bytes are not valid.
     pub(crate) fn decode(input: &mut NumberReader<'_>) -> Result<PartitionState, DecodeError> {
         // Bit 0 of the flags means deleted, bit 1 that an imported state follows, bit 2 `awaits_new_writer`, bit 3 that
-        // a carried set follows, and bit 4 that a possible loss follows.
-        let [start, writer, flags @ 0..32] = input.numbers()? else { return Err(INVALID) };
+        // a carried set follows, bit 4 that a possible loss follows, and bit 5 that archived records follow.
+        let [start, writer, flags @ 0..64] = input.numbers()? else { return Err(INVALID) };
         let start = Offset(start);
         let deleted = flags & 1 == 1;
         let mut state = PartitionState { start, writer, deleted, ..PartitionState::default() };
@@ -437,7 +442,13 @@ impl PartitionState {
         }
         if flags & 8 != 0 {
             let set = CarriedSet::from_words(input.numbers()?).filter(|set| start < set.end);
-            state.carried = Some(Box::new((set.ok_or(INVALID)?, ReplicatedMs(input.number()?))));
+            let prefix = Prefix::Carried(set.ok_or(INVALID)?);
+            state.prefix = Some(Box::new((prefix, ReplicatedMs(input.number()?))));
+        }
+        if flags & 32 != 0 {
+            let archived = Archived::from_words(input.numbers()?)
+                .filter(|archived| start < archived.end && flags & 8 == 0);
+            state.prefix = Some(Box::new((Prefix::Archived(archived.ok_or(INVALID)?), ReplicatedMs(0))));
         }
         if flags & 16 != 0 {
             let first_offset = Offset(input.number()?);
@@ -459,14 +470,14 @@ impl PartitionState {
             let expires = (expires > 0).then_some(ReplicatedMs(expires));
             state.cursors.push(Cursor { name, offset: Offset(offset), expires, token });
         }
+        let mut epochs = Vec::new();
         for _ in 0..input.count(RECOVERY_EPOCH_BYTES)? {
-            state.recovery_epochs.push((RecoveryEpoch(input.number()?), Offset(input.number()?)));
+            epochs.push((RecoveryEpoch(input.number()?), Offset(input.number()?)));
         }
+        state.recovery_epochs = RecoveryEpochs::new(epochs).ok_or(INVALID)?;
         let cursors_valid = state.cursors.len() <= CURSORS_MAX + HOLDS_MAX
             && state.cursors.is_sorted_by(|a, b| a.name < b.name);
-        let epochs_valid = state.recovery_epochs.len() <= RECOVERY_EPOCHS_MAX
-            && state.recovery_epochs.is_sorted_by(|a, b| a.0 < b.0);
-        if cursors_valid && epochs_valid { Ok(state) } else { Err(INVALID) }
+        if cursors_valid { Ok(state) } else { Err(INVALID) }
     }
 }
 
@@ -511,7 +522,7 @@ mod tests {
             4,
             0,
             3000,
-            Control::LogStart { index: Index(1), offset: Offset(3000), carried: None },
+            Control::LogStart { index: Index(1), offset: Offset(3000), prefix: Prefix::None },
         ));
         let diverged = |end| Lineage::Diverged { end: Offset(end) };
         assert_eq!(
@@ -529,9 +540,9 @@ mod tests {
     #[test]
     fn position_from_forgotten_recovery_epoch_has_diverged() {
         let mut state = PartitionState::default();
-        (1..=RECOVERY_EPOCHS_MAX as u64 + 1)
+        (1..=RecoveryEpochs::COUNT_MAX as u64 + 1)
             .for_each(|epoch| state.apply(&change(epoch, 0, 10 * epoch, Control::None)));
-        assert_eq!(state.recovery_epochs.len(), RECOVERY_EPOCHS_MAX);
+        assert_eq!(state.recovery_epochs.as_slice().len(), RecoveryEpochs::COUNT_MAX);
         let shared = [0, 1, 2].map(|epoch| lineage(&state, 5, epoch) == Lineage::Shared);
         assert_eq!(shared, [false, false, true]);
     }
@@ -542,9 +553,9 @@ mod tests {
             Some(PossibleLoss { first_offset: Offset(offset), recovery_epoch: RecoveryEpoch(epoch) })
         };
         let mut state = PartitionState::default();
-        let last_epoch = RECOVERY_EPOCHS_MAX as u64 + 1;
+        let last_epoch = RecoveryEpochs::COUNT_MAX as u64 + 1;
         (1..=last_epoch).for_each(|epoch| state.apply(&change(epoch, 0, 10 * epoch, Control::None)));
-        let trim = Control::LogStart { index: Index(1), offset: Offset(5000), carried: None };
+        let trim = Control::LogStart { index: Index(1), offset: Offset(5000), prefix: Prefix::None };
         state.apply(&change(last_epoch, 0, 5000, trim));
         assert_eq!(state.possible_loss(), loss(10, last_epoch), "although epoch 1 is forgotten and trimmed");
         state.apply(&change(last_epoch, 0, 5000, Control::ClearAlarm));
@@ -600,7 +611,7 @@ mod tests {
         for control in [
             Control::None,
             Control::AcquireWriter { key: SessionKey(1), expiry_ms: 2, token: 3, window: 4 },
-            Control::LogStart { index: Index(1), offset: Offset(4), carried: None },
+            Control::LogStart { index: Index(1), offset: Offset(4), prefix: Prefix::None },
             Control::Settings { version: 0, settings },
             cursor("a", Some(5), 6),
             Control::Import(Import::Token(tidelog_types::Fence::writer(4))),
@@ -616,7 +627,7 @@ mod tests {
             state.encode(&mut bytes);
             let unused_bytes = 8
                 * (10 * (CURSORS_MAX + HOLDS_MAX - state.cursors.len())
-                    + 2 * (RECOVERY_EPOCHS_MAX - state.recovery_epochs.len()));
+                    + 2 * (RecoveryEpochs::COUNT_MAX - state.recovery_epochs.as_slice().len()));
             assert!(bytes.len() + unused_bytes <= PartitionState::BYTES_MAX);
             change.encode(&mut bytes);
             let mut input = NumberReader::new(&bytes);

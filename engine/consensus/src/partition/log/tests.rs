@@ -124,7 +124,11 @@ fn entry_is_valid_only_with_the_fields_of_its_kind() {
         !valid_control(log_start(0)) && !valid_control(log_start(7)),
         "a log start may only release entries that commit with it"
     );
-    assert!(!valid_control(Control::LogStart { index: Index(6), offset: Offset(6), carried: None }));
+    assert!(!valid_control(Control::LogStart {
+        index: Index(6),
+        offset: Offset(6),
+        prefix: tidelog_types::Prefix::None
+    }));
     let session = Some(SessionRef { session: SessionId(1), sequence: Sequence(1) });
     assert!(!valid_with(
         &|entry| (entry.kind, entry.batch, entry.session) = (RecordKind::Noop, BatchHead::NONE, session)

@@ -94,7 +94,7 @@ fn acquire_writer(key: u128, token: Option<u64>) -> Proposal {
 }
 
 fn log_start(index: u64, offset: u64) -> Control {
-    Control::LogStart { index: Index(index), offset: Offset(offset), carried: None }
+    Control::LogStart { index: Index(index), offset: Offset(offset), prefix: tidelog_types::Prefix::None }
 }
 
 #[test]

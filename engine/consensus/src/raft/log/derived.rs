@@ -117,8 +117,8 @@ pub trait SnapshotData: Clone + Debug + Eq {
     /// Appends the encoded state to `out`.
     fn encode(&self, out: &mut Vec<u8>);
 
-    /// Whether later entries have replaced the entries before the snapshot point, as in a compacted log. A log that
-    /// removes those entries can then be read only with this state.
+    /// Whether the entries before the snapshot point were replaced rather than trimmed, as in a compacted or a tiered
+    /// log. A log that removes those entries can then be read only with this state.
     fn replaces_entries(&self) -> bool {
         false
     }

@@ -1,4 +1,5 @@
-//! Draws the requests of the partition layer: writers, trims, cursors, settings, sessions, compactions and restores.
+//! Draws the requests of the partition layer: writers, trims, cursors, settings, sessions, compactions, tiering and
+//! restores.
 //!
 //! Most arguments are valid or just off, because the rules have their edges there. The leader's state serves only to
 //! aim the requests. The world's own models judge the responses.
@@ -22,6 +23,8 @@ pub(super) enum Request {
     Retain,
     ClearAlarm,
     Compact,
+    /// Releases records as archived, or lets archived records expire.
+    Tier,
     Import,
     Open,
     OpenProducer,
@@ -44,7 +47,7 @@ pub(super) enum Request {
 }
 
 /// The kinds of requests that belong together. A seed draws from some of these subjects, and leaves out some kinds.
-const SUBJECTS: [&[Request]; 6] = {
+const SUBJECTS: [&[Request]; 7] = {
     use Request::*;
     [
         &[Append, Append, Acquire, Trim, Trim, Cursor, Configure, Configure, Seal, ClearAlarm],
@@ -53,6 +56,7 @@ const SUBJECTS: [&[Request]; 6] = {
         &[OpenProducer, OpenProducer, Open, Use, Use, Use, Close, Idle, Reload, Skip],
         &[Import, Import, Import, Import, Append, Append, Configure, Acquire, ClearAlarm],
         &[Append, Append, Trim, Cursor, TearTail, ClearAlarm, Use, Open],
+        &[Append, Append, Tier, Tier, Tier, Trim, Cursor, Configure, Retain, Compact, Idle, Reload, TearTail],
     ]
 };
 
@@ -153,6 +157,7 @@ impl<'a> Client<'a> {
                 return vec![format!("flood {node} 520 among {among}"), format!("retain {node}")];
             }
             Request::Compact if !self.state().is_restoring() => self.compact(),
+            Request::Tier if !self.state().is_restoring() => self.tier(),
             Request::Import if is_log => self.import(),
             _ => return Vec::new(),
         };
@@ -365,6 +370,23 @@ impl<'a> Client<'a> {
         };
         let count = 1 + self.dice.below(cycle_end.saturating_sub(start));
         format!("import {node} carried at {} count {count} cycle {cycle} until {cycle_end}", self.near(start))
+    }
+
+    fn tier(&mut self) -> String {
+        let (node, state) = (self.node, self.state());
+        let version = self.near(state.settings_version().unwrap_or(0));
+        let (start, local_start) = (state.start().0, state.local_start().0);
+        if start < local_start && self.dice.percent(40) {
+            let before = start + 1 + self.dice.below(local_start - start + 1);
+            let remaining = 128 * self.dice.below(10);
+            return format!(
+                "expire {node} {} remaining {remaining} version {version}",
+                self.with_epoch(before)
+            );
+        }
+        let from = self.near(local_start);
+        let end = from + 1 + self.dice.below(self.end().saturating_sub(from) + 1);
+        format!("offload {node} {} {end} version {version}", self.with_epoch(from))
     }
 
     /// Returns a step of a restore.

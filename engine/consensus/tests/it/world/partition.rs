@@ -38,11 +38,18 @@ pub(super) struct Model {
     pub(super) imported: ImportedState,
     /// The entries that hold the first records of a compacted log.
     pub(super) carried: Option<CarriedSet>,
+    /// The first records of a tiered log.
+    pub(super) archived: Option<tidelog_types::Archived>,
 }
 
 impl Model {
     pub(super) fn settings(&self) -> LogSettings {
         self.settings.map(|(_, settings)| settings).unwrap_or_default()
+    }
+
+    /// The first record that is not in the bucket.
+    pub(super) fn local_start(&self) -> Offset {
+        self.archived.map_or(self.start, |archived| archived.end)
     }
 
     pub(super) fn is_restoring(&self) -> bool {
@@ -76,8 +83,8 @@ impl Model {
             Control::AcquireWriter { token, .. } => {
                 (self.writer, self.is_writer_restored) = (Some(token), false)
             }
-            Control::LogStart { offset, carried, .. } => {
-                (self.start, self.carried) = (offset, carried);
+            Control::LogStart { offset, prefix, .. } => {
+                (self.start, self.carried, self.archived) = (offset, prefix.carried(), prefix.archived());
                 for (_, cursor) in self.cursors.iter_mut().filter(|(name, _)| name.is_for_backup()) {
                     cursor.offset = cursor.offset.max(offset);
                 }
@@ -131,6 +138,7 @@ impl Model {
             && cursors.eq(self.cursors.iter().map(|(name, cursor)| (*name, cursor.offset, cursor.token)))
             && (state.recovery_epoch(), state.possible_loss()) == (self.recovery_epoch(), self.alarm)
             && (state.imported().unwrap_or_default(), state.carried()) == (self.imported, self.carried)
+            && state.archived() == self.archived
     }
 }
 
@@ -168,16 +176,25 @@ impl ModelHistory {
                     && state.writer.is_none_or(|token| entry.fence == Some(Fence::writer(token)))
             }
             Control::AcquireWriter { token, .. } => state.writer < Some(token),
-            Control::LogStart { index, offset, carried } => {
+            Control::LogStart { index, offset, prefix } => {
                 // An entry does not say whether an admin has asked for it, so `rules` checks the cursors of backups.
                 let mut cursors = state.cursors_at(entry.timestamp);
                 let respects_cursors =
                     cursors.all(|(name, cursor)| offset <= cursor.offset || name.is_for_backup());
-                let retains_records = match carried {
+                let retains_records = match prefix.carried() {
                     Some(set) => index <= set.first && self.states_from(index.prev())[0].end <= set.end,
-                    None => self.states_from(index.prev())[0].end <= offset,
+                    None => {
+                        self.states_from(index.prev())[0].end
+                            <= prefix.archived().map_or(offset, |archived| archived.end)
+                    }
                 };
-                respects_cursors && retains_records && (state.start..=state.end).contains(&offset)
+                // A log start keeps the archived records that it does not remove.
+                let keeps_archive = prefix.archived().map_or(offset, |archived| archived.end)
+                    >= state.archived.map_or(Offset::ZERO, |archived| archived.end);
+                respects_cursors
+                    && retains_records
+                    && keeps_archive
+                    && (state.start..=state.end).contains(&offset)
             }
             Control::Seal => state.sealed.is_none(),
             Control::Settings { version, .. } => {

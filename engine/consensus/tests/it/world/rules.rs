@@ -16,6 +16,7 @@ use tidelog_types::{
 };
 
 const BAD_IMPORT: Rejection = Rejection::Import("");
+const BAD_TIERING: Rejection = Rejection::Tiering("");
 const BAD_COMPACTION: Rejection = Rejection::Compaction("");
 
 /// The circumstances in which a leader decides about a request.
@@ -64,6 +65,7 @@ impl AllowedResponses {
             Rejection::NotLeader { .. } | Rejection::Busy | Rejection::Transferring => return true,
             Rejection::Import(_) => BAD_IMPORT,
             Rejection::Compaction(_) => BAD_COMPACTION,
+            Rejection::Tiering(_) => BAD_TIERING,
             Rejection::SessionsFull { .. } => Rejection::SessionsFull { until_ms: 0 },
             other => other,
         };
@@ -168,6 +170,34 @@ impl Rules {
                 new_start(control) == (below.offset > state.start).then_some(below.offset)
             }
             Proposal::Compact { request, .. } => self.judge_compaction(request, control, leader, responses),
+            Proposal::Offload { request, .. } => {
+                let end = request.archived.end;
+                self.judge_position(OffsetAndEpoch { offset: end, ..request.from }, responses);
+                // The partition may have a state machine.
+                responses.tolerated.push(BAD_TIERING);
+                let is_new = end > state.local_start();
+                let has_same_settings =
+                    state.settings.is_some_and(|(version, _)| version == request.settings_version);
+                let is_invalid = request.from.offset > state.local_start()
+                    || state.carried.is_some()
+                    || !has_same_settings;
+                responses.reject_if(is_new && is_invalid, BAD_TIERING);
+                let prefix = control.map(|control| match control {
+                    Control::LogStart { offset, prefix, .. } => Some((offset, prefix.archived()?)),
+                    _ => None,
+                });
+                prefix == is_new.then_some(Some((state.start, request.archived)))
+            }
+            Proposal::Expire(request) => {
+                self.judge_position(request.before, responses);
+                responses.tolerated.push(BAD_TIERING);
+                let settings = state.settings();
+                let may_expire = settings.suspended == Suspended::Nothing
+                    && state.settings.is_some_and(|(version, _)| version == request.settings_version)
+                    && settings.retention_age_ms.or(settings.retention_bytes).is_some();
+                let limit = request.before.offset.min(state.local_start());
+                new_start(control).is_none_or(|start| may_expire && start > state.start && start <= limit)
+            }
             Proposal::Seal { authority } => {
                 self.judge_authority(authority, responses);
                 control == state.sealed.is_none().then_some(Control::Seal)
@@ -369,8 +399,12 @@ impl Rules {
             version == request.settings_version && settings.suspended == Suspended::Nothing
         });
         responses.reject_if(!has_same_settings && !state.is_restoring(), BAD_COMPACTION);
+        responses.reject_if(state.archived.is_some(), BAD_COMPACTION);
         responses.reject_if(state.carried.is_some_and(|set| set.last != request.replaces), BAD_COMPACTION);
-        let Some(Control::LogStart { offset, carried: Some(set), .. }) = control else { return false };
+        let Some(Control::LogStart { offset, prefix: tidelog_types::Prefix::Carried(set), .. }) = control
+        else {
+            return false;
+        };
         let mut covered_to = offset;
         for entry in &leader.log[set.first.prev().0 as usize..set.last.0 as usize] {
             if let Control::Carried(Carried { offsets, cycle, .. }) = entry.meta.control {

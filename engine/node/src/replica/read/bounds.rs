@@ -9,7 +9,9 @@
 use crate::request::{Bounds, RequestError, Start};
 use tidelog_consensus::{Lineage, Replica};
 use tidelog_io::BufferList;
-use tidelog_types::{Index, Offset, OffsetAndEpoch, Offsets, RecordKind, record};
+use tidelog_types::{
+    Archived, Index, Offset, OffsetAndEpoch, Offsets, PartitionId, Prefix, RecordKind, record,
+};
 
 /// Where the start of a read falls in the committed records.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -34,7 +36,8 @@ pub(super) enum ReadLocation {
 pub(crate) fn committed_bounds(replica: &Replica) -> Bounds {
     let state = replica.state();
     let low_water = replica.watermarks().low_water;
-    let is_trimmed = || !replica.log().may_await_compaction() && !replica.has_gap();
+    let is_trimmed =
+        || !replica.log().may_await_compaction() && !replica.has_gap() && !may_be_archived(replica);
     let first_retained = if low_water > replica.durability().log_start() && is_trimmed() {
         replica.log().end_at_least(low_water.prev())
     } else {
@@ -48,6 +51,18 @@ pub(crate) fn committed_bounds(replica: &Replica) -> Bounds {
         recovery_epoch: state.recovery_epoch(),
         sealed: state.sealed().is_some_and(|sealed| sealed <= end),
     }
+}
+
+/// Whether the records below the low-water mark may be in the bucket, given that no committed log start accounts for
+/// them. The log start that released them may be forgotten, corrupt, or still on its way from the leader.
+fn may_be_archived(replica: &Replica) -> bool {
+    let log = replica.log();
+    // A state machine prevents offloads, but may have been added after them.
+    let environment = replica.environment();
+    let has_state_machine =
+        replica.partition() == PartitionId::CORE || environment.has_state_machine || environment.is_log_only;
+    let may_be_tiered = !has_state_machine || log.may_archive() || replica.state().archived().is_some();
+    may_be_tiered && !replica.has_gap() && !log.is_released_by_trim(replica.watermarks().low_water)
 }
 
 /// Locates a read of the records from `from` up to, but excluding, `to`. `min_offset` is how far the search for a start
@@ -82,35 +97,47 @@ pub(super) fn locate(
     }
 }
 
-/// The entry that a read of a compacted log begins with.
+/// Where the first record of a read is.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Source {
     /// The data entry that holds the record with this offset.
     Data(Offset),
     /// The carried entry that covers this offset.
     Carried(Index, Offset),
+    /// The bucket has the first record, and all records up to this offset.
+    Archived(Offset),
     /// The entry is not known until this index is committed here.
     Uncommitted(Index),
     /// This index was corrupt before the replica read it. It is the required entry, or is needed to find that entry.
     Corrupt(Index),
 }
 
-/// Finds the source of a read whose first record is at or after `first`. A read from a time skips the carried entries
-/// that are entirely older.
+/// Finds the source of a read whose first record is at or after `first`. A read from a time skips the carried entries,
+/// or the whole archive, if they are entirely older.
 #[inline]
 pub(super) fn find_source(replica: &Replica, from: Start, mut first: Offset) -> Source {
     let log = replica.log();
     let marks = replica.watermarks();
-    // A restart can forget that a log start was committed, although the entries below it are gone. If that log start
-    // ended a compaction cycle, their records are not trimmed: they are in a carried set that the committed state
-    // does not name yet.
-    if marks.low_water > replica.durability().log_start() && log.may_await_compaction() {
+    // A restart can forget that a log start was committed, although the entries below it are gone. Their records may
+    // not be trimmed, but in a carried set or in the bucket, which the committed state does not say yet.
+    let may_need_archive = || log.index_at_or_before(first) < marks.low_water && may_be_archived(replica);
+    if marks.low_water > replica.durability().log_start()
+        && (log.may_await_compaction() || may_need_archive())
+    {
         return log
             .unknown_from(Index(1))
             .map_or(Source::Uncommitted(marks.high_water.next()), Source::Corrupt);
     }
-    let Some(set) = replica.state().carried().filter(|set| first < set.end) else {
-        return Source::Data(first);
+    let set = match replica.state().prefix() {
+        Prefix::Carried(set) if first < set.end => set,
+        Prefix::Archived(Archived { end, newest, record_time, .. }) if first < end => {
+            return match from {
+                Start::Time(time) if time > newest => Source::Data(end),
+                Start::RecordTime { min, .. } if min > record_time => Source::Data(end),
+                _ => Source::Archived(end),
+            };
+        }
+        _ => return Source::Data(first),
     };
     // After a snapshot point, the state is ahead of the entries.
     if set.last > marks.high_water {

@@ -11,7 +11,8 @@
 //! the log.
 //!
 //! The first records of a compacted log are in *carried entries*, which the WAL cannot find by offset. Such a read gets
-//! the one entry that the log's directory names.
+//! the one entry that the log's directory names. The first records of a tiered log are in a bucket, so their read is
+//! handed to the node's archive.
 //!
 //! A follower whose disk hangs receives no entries, so it is *held back*. A client's read that would have to wait
 //! there, for entries or for the disk, is rejected instead, so that the client tries another node.
@@ -23,6 +24,7 @@ use super::bounds::{ReadLocation, Source, committed_bounds, find_source, locate,
 use super::queue::{Condition, READS_WAITING_MAX, ReadQueue, WaitKey};
 use super::round_effects::RoundEffects;
 use super::round_waiter::RoundWaiter;
+use crate::mailbox::archive::{ArchiveRequest, ArchiveResult};
 use crate::mailbox::inbox::RETRY_AFTER;
 use crate::mailbox::reply_to::ReplyTo;
 use crate::model::transport::Work;
@@ -34,7 +36,7 @@ use crate::request::{
     Bounds, ConsistencyLevel, InvalidReason, Records, Reply, RequestError, Response, Start,
     UnavailableReason, Until,
 };
-use crate::services::{CALL_STUCK_AFTER, PendingRead, SearchRange};
+use crate::services::{ArchivedRead, CALL_STUCK_AFTER, PendingRead, SearchRange};
 use bytes::Bytes;
 use std::time::Duration;
 use tidelog_consensus::{Observation, ReadOutcome, Replica, RoundKind, Unavailable};
@@ -589,7 +591,7 @@ impl ReadHandler<'_> {
         }
         match find_source(self.replica, read.from, first) {
             Source::Data(offset) if offset == first => {}
-            source => return self.serve_compacted(read, first, source),
+            source => return self.serve_prefix(read, first, source),
         }
         let high_water = self.replica.watermarks().high_water;
         let last_readable = self.log.wal().readable(self.id);
@@ -636,10 +638,10 @@ impl ReadHandler<'_> {
         Ok(bytes_max)
     }
 
-    /// Continues [`Self::serve_now`] for a read that begins at `first`, in the compacted part of the log.
+    /// Continues [`Self::serve_now`] for a read that begins at `first`, in the compacted or archived part of the log.
     #[cold]
     #[allow(clippy::result_large_err)] // the error hands the read back
-    fn serve_compacted(
+    fn serve_prefix(
         &mut self,
         mut read: PendingRead,
         first: Offset,
@@ -655,6 +657,7 @@ impl ReadHandler<'_> {
                 read.min_offset = offset;
                 self.schedule(read);
             }
+            Source::Archived(end) => self.read_archived(read, Offsets { start: first, end }),
             Source::Uncommitted(index) => self.park(Condition::TokenCommitted, index.0, read),
             Source::Corrupt(index) => {
                 let error = self.repairer.corruption_error(self.id, self.replica, index);
@@ -680,6 +683,53 @@ impl ReadHandler<'_> {
             return Ok(CARRIED_READ_BYTES);
         }
         Ok(0)
+    }
+
+    /// Hands a read to the archive, which has the records with these offsets.
+    fn read_archived(&mut self, mut read: PendingRead, archived: Offsets) {
+        // A corrupt entry may have been a trim that removed these records.
+        if let Some(trim_index) = self.replica.log().unknown_trim_from(Index(1)) {
+            let error = self.repairer.corruption_error(self.id, self.replica, trim_index);
+            return self.clients.respond_to_readers(read, Err(error));
+        } else if !self.log.scheduler.archived.has_room() {
+            return self.clients.respond_to_readers(read, Err(RequestError::busy(RETRY_AFTER)));
+        }
+        read.min_offset = archived.start;
+        let request = ArchiveRequest {
+            partition: self.id,
+            offsets: Offsets { end: read.to.map_or(archived.end, |to| to.min(archived.end)), ..archived },
+            from: read.from,
+            bytes_max: read.bytes_max.clamp(1, APPEND_BYTES_MAX),
+            epochs: self.replica.state().recovery_epochs().clone(),
+        };
+        self.log.scheduler.archived.push(request, read);
+    }
+
+    /// Continues a read for which the archive has returned a result. A failure makes the records unavailable. It never
+    /// counts as a trim, after which a reader would skip them.
+    pub(crate) fn on_archive_result(&mut self, waiting: ArchivedRead, result: ArchiveResult) {
+        let mut read = waiting.read;
+        let bounds = committed_bounds(self.replica);
+        match result {
+            _ if read.min_offset < bounds.start || waiting.recovery_epoch != bounds.recovery_epoch => {
+                self.schedule(read)
+            }
+            Ok(page) if page.offsets.is_empty() => {
+                read.min_offset = page.offsets.end;
+                self.schedule(read);
+            }
+            Ok(page) => self.respond_with_records(read, page.offsets, page.entries),
+            Err(reason) => {
+                let reason = format!(
+                    "the archived records from offset {} on cannot be read: {reason}",
+                    read.min_offset
+                );
+                self.clients.respond_to_readers(
+                    read,
+                    Err(RequestError::unavailable(UnavailableReason::Unreadable, reason)),
+                );
+            }
+        }
     }
 
     /// Responds to a read with the carried entry that covers its first offset.
@@ -742,10 +792,10 @@ impl ReadHandler<'_> {
 
     /// Continues a client's read after its disk read.
     pub(crate) fn on_disk_read(&mut self, mut read: PendingRead, result: Result<RecordRange, ReadError>) {
-        // If a compaction cycle has replaced the records during the disk read, the WAL has continued its search at the
-        // first retained entry. The reader would miss the survivors, or get the error for a trim.
-        let is_replaced = self.replica.state().carried().is_some_and(|set| read.min_offset < set.end);
-        if is_replaced && !read.search.is_carried {
+        // If the records were compacted or archived during the disk read, the WAL has continued its search at the first
+        // retained entry. The reader would miss records, or get the error for a trim.
+        let source = find_source(self.replica, Start::First, read.min_offset);
+        if !read.search.is_carried && !matches!(source, Source::Data(_)) {
             return self.schedule(read);
         }
         let error = match result {
@@ -918,7 +968,11 @@ mod tests {
             (
                 12,
                 RecordKind::LogStart,
-                Control::LogStart { index: Index(10), offset: Offset::ZERO, carried: Some(set) },
+                Control::LogStart {
+                    index: Index(10),
+                    offset: Offset::ZERO,
+                    prefix: tidelog_types::Prefix::Carried(set),
+                },
             ),
         ];
         for from in [Start::First, Offset::ZERO.into()] {

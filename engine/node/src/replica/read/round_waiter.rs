@@ -66,10 +66,18 @@ impl AwaitedReply {
             AwaitedReply::WriterAcquired(acquired) => Ok(Reply::WriterAcquired(acquired)),
             AwaitedReply::Description(_) if state.is_deleted() => Err(RequestError::LogDeleted),
             AwaitedReply::Description(cycle_space) => {
+                let archived_bytes_from = |offset| {
+                    state
+                        .archived()
+                        .and_then(|archived| archived.remainder(state.start(), offset))
+                        .map_or(0, |rest| rest.bytes)
+                };
                 let cursors = state.cursors(now).map(|cursor| Cursor {
                     name: cursor.name,
                     offset: cursor.offset,
-                    bytes: log.record_bytes_from(cursor.offset),
+                    bytes: log
+                        .record_bytes_from(cursor.offset)
+                        .saturating_add(archived_bytes_from(cursor.offset)),
                     expires_in: cursor.expires.map(|at| Duration::from_millis(at.0.saturating_sub(now.0))),
                 });
                 // These parts are not sent over the network, so only a caller in this process pays for them.
@@ -88,6 +96,8 @@ impl AwaitedReply {
                     settings_version: state.settings_version().unwrap_or(0),
                     writer_token: state.writer(),
                     cursors: cursors.collect(),
+                    archived: state.archived(),
+                    recovery_epochs: state.recovery_epochs().clone(),
                     time: Some(now),
                     producers: producers.collect(),
                     compaction,

@@ -696,7 +696,8 @@ mod tests {
     #[test]
     fn snapshot_removes_no_record_that_settings_retain() {
         let settings = Control::Settings { version: 1, settings: Default::default() };
-        let trim = Control::LogStart { index: Index(4), offset: Offset(3), carried: None };
+        let trim =
+            Control::LogStart { index: Index(4), offset: Offset(3), prefix: tidelog_types::Prefix::None };
         // Without settings, the snapshot releases the entries up to 8. With settings, only a trim releases entries.
         for has_state_machine in [false, true] {
             let released_with = |controls: &[Control]| released_by(8, controls, has_state_machine);

@@ -97,6 +97,10 @@ impl OperationHandler<'_> {
                 Proposal::Compact { request, hint: self.entry_before(request.end.offset) },
                 Some(request.end),
             ),
+            Operation::Offload(request) => {
+                (Proposal::Offload { request, hint: self.entry_before(request.archived.end) }, None)
+            }
+            Operation::Expire(request) => (Proposal::Expire(request), None),
             Operation::Seal { by } => (Proposal::Seal { authority: by }, None),
             Operation::ClearAlarm { seen } => (Proposal::ClearAlarm { seen }, None),
             Operation::AcquireWriter { key, token, window } => {
@@ -233,7 +237,7 @@ impl OperationHandler<'_> {
 
     /// Whether an operation is charged to the [`FullDiskBudget`] on a full disk. Seals and cursor
     /// deletions are exempt, because a partition has only one seal, and no more cursors to delete than were set. So is
-    /// the end of a compaction cycle, because a full disk accepts no further cycle.
+    /// the end of a compaction cycle, because a full disk accepts no further cycle, and so is an offload.
     fn uses_full_disk_budget(&self, operation: &Operation) -> bool {
         match operation {
             Operation::Trim { before, .. } => {
@@ -244,11 +248,13 @@ impl OperationHandler<'_> {
             Operation::AcquireWriter { .. }
             | Operation::CloseSession { .. }
             | Operation::ClearAlarm { .. }
+            | Operation::Expire(_)
             | Operation::SetCursor { .. } => true,
             Operation::Seal { .. }
             | Operation::DeleteCursor { .. }
             | Operation::Describe
             | Operation::Compact(_)
+            | Operation::Offload(_)
             | Operation::BeginRecoveryEpoch(_) => false,
         }
     }

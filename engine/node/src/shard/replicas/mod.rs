@@ -31,6 +31,7 @@ pub(super) mod write_queue;
 
 use super::catalog::Presence;
 use super::recovery::origins::{Origins, PartitionOrigin};
+use crate::mailbox::archive::ArchiveResult;
 use crate::mailbox::events::{Event, EventHub};
 use crate::mailbox::watermarks::Leadership;
 use crate::model::options::Options;
@@ -202,6 +203,17 @@ impl Replicas {
         failure
     }
 
+    /// Continues the client's read for which the archive has returned a result.
+    pub(super) fn on_archive_result(&mut self, cx: &mut Context<'_>, id: u64, result: ArchiveResult) {
+        let Some(waiting) = cx.storage.reads.archived.finish(id) else { return };
+        match self.running.get_without_touch(waiting.partition) {
+            Some(mut local_replica) => {
+                local_replica.with_reader(cx, |reader| reader.on_archive_result(waiting, result))
+            }
+            None => cx.network.clients().respond_to_readers(waiting.read, Err(replica_gone_error())),
+        }
+    }
+
     fn on_read_completed(
         &mut self,
         cx: &mut Context<'_>,
@@ -233,11 +245,7 @@ impl Replicas {
                         local_replica.with_reader(cx, |reader| reader.on_disk_read(pending_read, result))
                     }
                     None => {
-                        let reason = "this node no longer has a replica of the partition";
-                        cx.network.clients().respond_to_readers(
-                            pending_read,
-                            Err(RequestError::unavailable(UnavailableReason::Other, reason)),
-                        );
+                        cx.network.clients().respond_to_readers(pending_read, Err(replica_gone_error()));
                     }
                 }
             }
@@ -336,11 +344,7 @@ impl Replicas {
                 continue;
             }
             let Some(mut local_replica) = self.running.get_without_touch(id) else {
-                let reason = "this node no longer has a replica of the partition";
-                cx.network.clients().respond_to_readers(
-                    read,
-                    Err(RequestError::unavailable(UnavailableReason::Other, reason)),
-                );
+                cx.network.clients().respond_to_readers(read, Err(replica_gone_error()));
                 continue;
             };
             #[allow(clippy::result_large_err)] // the error hands the read back to the caller
@@ -495,4 +499,8 @@ impl Replicas {
         cx.outbox.forget(id);
         partition.close()
     }
+}
+
+fn replica_gone_error() -> RequestError {
+    RequestError::unavailable(UnavailableReason::Other, "this node no longer has a replica of the partition")
 }

@@ -17,12 +17,15 @@ use super::requests::data_partition;
 use super::wal_state::WalView;
 use crate::config::Switch;
 use crate::mailbox::events::Event;
+use crate::mailbox::inbox::{READS_ARCHIVED, READS_CANCELLED};
 use crate::mailbox::reply_to::ReplyTo;
 use crate::mailbox::watermarks::Leadership;
 use crate::model::transport::TransportEvent;
 use crate::model::view::ShardEvent;
 use crate::replica::Context;
 use crate::request::Request;
+use crate::request::{RequestError, UnavailableReason};
+use crate::services::NO_ARCHIVE;
 use tidelog_io::{Completion, Io, IoClass, Output, Wait};
 use tidelog_types::memory::RETAINED_QUEUE_CAPACITY;
 use tidelog_types::{Monotonic, PartitionId};
@@ -208,9 +211,8 @@ impl RunningShard<'_> {
         if !self.base.network.events.is_empty() {
             self.handle_transport_events(io, shard_events);
         }
-        if self.base.inbox.take_cancelled_read() {
-            // A handle in this process was dropped, so no network client's read is cancelled here.
-            self.open.cancel_reads(&mut *self.base.network.transport, &|_| false);
+        if let events @ 1.. = self.base.inbox.take_read_events() {
+            self.handle_read_events(io, events);
         }
         if self.open.replicas.has_deliveries() {
             self.with_replicas(io, Replicas::deliver);
@@ -335,6 +337,27 @@ impl RunningShard<'_> {
         if self.open.reads.queued_count() > 0 {
             self.with_replicas(io, Replicas::serve_reads);
             self.base.meter.on_reads_served();
+            if self.open.reads.archived.has_unsent() {
+                let rejected = self.open.reads.archived.submit(self.base.inbox.archive());
+                let (_, _, mut cx) = self.open.split(io, &mut self.base.network, self.base.clock);
+                for read in rejected {
+                    let error = RequestError::unavailable(UnavailableReason::Unreadable, NO_ARCHIVE);
+                    cx.network.clients().respond_to_readers(read, Err(error));
+                }
+            }
+        }
+    }
+
+    #[cold]
+    fn handle_read_events(&mut self, io: &mut dyn Io, events: u8) {
+        if events & READS_CANCELLED != 0 {
+            // A handle in this process was dropped, so no network client's read is cancelled here.
+            self.open.cancel_reads(&mut *self.base.network.transport, &|_| false);
+        }
+        if events & READS_ARCHIVED != 0 {
+            let results = self.base.inbox.archive().take_results();
+            let (replicas, _, mut cx) = self.open.split(io, &mut self.base.network, self.base.clock);
+            results.into_iter().for_each(|(id, result)| replicas.on_archive_result(&mut cx, id, result));
         }
     }
 

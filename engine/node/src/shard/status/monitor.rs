@@ -247,6 +247,7 @@ impl Monitor {
             (AlarmKind::BackupOld, self.check_backup_age(&report, inputs)),
             (AlarmKind::PossibleLoss, self.check_possible_loss(inputs)),
             (AlarmKind::CompactionFailing, check_compaction(&report)),
+            (AlarmKind::ArchiveFailing, report.archive.as_ref().and_then(|archive| archive.problem.clone())),
             (AlarmKind::GroupStuck, self.check_stuck_group(&report)),
         ];
         let local_alarms =
