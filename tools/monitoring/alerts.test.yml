@@ -214,6 +214,17 @@ tests:
           - exp_labels: {node: 2, severity: warning}
             exp_annotations: {summary: "Node 2 keeps failing to compact a topic", runbook: docs/operations/runbooks/compaction-failing.md}
 
+  - interval: 1m
+    input_series: [{series: 'tidelog_alarm_active{node="2", kind="archive_failing"}', values: 0 0 1x15 0x40}]
+    promql_expr_test: *alone
+    alert_rule_test:
+      - {alertname: TidelogArchiveFailing, eval_time: 6m}
+      - alertname: TidelogArchiveFailing
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: {node: 2, severity: warning}
+            exp_annotations: {summary: "Node 2 cannot use the bucket for tiered storage", runbook: docs/operations/runbooks/archive-failing.md}
+
   - name: a bad link is reported only in the cluster whose nodes are healthy
     interval: 1m
     input_series:

@@ -157,3 +157,11 @@ groups:
         annotations:
           summary: Node {{ $labels.node }} keeps failing to compact a topic
           runbook: docs/operations/runbooks/compaction-failing.md
+
+      - alert: TidelogArchiveFailing
+        expr: max by (job, cluster, node) (tidelog_alarm_active{kind="archive_failing"}) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Node {{ $labels.node }} cannot use the bucket for tiered storage
+          runbook: docs/operations/runbooks/archive-failing.md

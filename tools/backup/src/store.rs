@@ -12,7 +12,6 @@ use crate::{Error, Result, retry_delays};
 use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
 use futures_util::{FutureExt, TryStreamExt};
-use object_store::local::LocalFileSystem;
 use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt, PutMode};
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -21,6 +20,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
+use tidelog_archive::store::{self, Integrity};
 use tidelog_types::RecordHeader;
 
 type Sleep = Box<dyn Fn(Duration) -> LocalBoxFuture<'static, ()>>;
@@ -35,33 +35,6 @@ pub fn block_on<T>(future: impl Future<Output = Result<T>>) -> Result<T> {
     runtime
         .map_err(|error| Error::Rejected(format!("cannot start the async runtime: {error}")))?
         .block_on(future)
-}
-
-type OpenResult = std::result::Result<Arc<dyn ObjectStore>, Box<dyn std::error::Error>>;
-
-/// Opens `BUCKET` or `BUCKET/PREFIX`, configured by the `AWS_*` environment variables.
-#[cfg(feature = "s3")]
-fn open_bucket(bucket_path: &str) -> OpenResult {
-    use object_store::RetryConfig;
-    use object_store::aws::{AmazonS3Builder, Checksum};
-    // Installs the crypto provider for TLS. An error only means that a provider is already installed.
-    #[allow(deprecated, reason = "ring has no post-quantum key exchange, but builds without further tools")]
-    drop(rustls::crypto::ring::default_provider().install_default());
-    let (bucket, prefix) = bucket_path.split_once('/').unwrap_or((bucket_path, ""));
-    // S3 Object Lock requires the checksum. The library's retries are disabled because they would upload a file twice
-    // under the same name, which `Store::put` must avoid.
-    let bucket = AmazonS3Builder::from_env()
-        .with_bucket_name(bucket)
-        .with_checksum_algorithm(Checksum::SHA256)
-        .with_retry(RetryConfig { max_retries: 0, ..RetryConfig::default() })
-        .with_disable_bulk_delete(true)
-        .build()?;
-    Ok(Arc::new(object_store::prefix::PrefixStore::new(bucket, prefix)))
-}
-
-#[cfg(not(feature = "s3"))]
-fn open_bucket(_: &str) -> OpenResult {
-    Err(Error::Rejected("this build does not support S3: build it with `--features s3`".into()).into())
 }
 
 /// A destination that holds backups.
@@ -95,25 +68,20 @@ impl Store {
                  as ./backups"
             )));
         }
-        let open = || -> std::result::Result<Store, Box<dyn std::error::Error>> {
-            let Some(bucket_path) = bucket_path else {
+        let open = || match bucket_path {
+            Some(bucket_path) => store::Store::s3(bucket_path, Integrity::Checksum),
+            None => {
                 if create_if_missing {
-                    create_dir_durably(&std::path::absolute(destination)?)?;
+                    std::path::absolute(destination)
+                        .and_then(|dir| create_dir_durably(&dir))
+                        .map_err(|error| error.to_string())?;
                 }
-                let files =
-                    // Without `with_fsync`, a written file would not be durable.
-                    LocalFileSystem::new_with_prefix(std::fs::canonicalize(destination)?)?.with_fsync(true);
-                return Ok(Store {
-                    sleep: None,
-                    ..Store::new(Arc::new(files), destination, tokio::time::sleep)
-                });
-            };
-            Ok(Store::new(open_bucket(bucket_path)?, destination, tokio::time::sleep))
+                store::Store::directory(destination)
+            }
         };
-        open().map_err(|error| match error.downcast() {
-            Ok(backup_error) => *backup_error,
-            Err(error) => Error::Store { destination: destination.into(), reason: error.to_string() },
-        })
+        let opened = open().map_err(|reason| Error::Store { destination: destination.into(), reason })?;
+        let store = Store::new(opened.objects, destination, tokio::time::sleep);
+        Ok(Store { sleep: store.sleep.filter(|_| !opened.is_directory), ..store })
     }
 
     /// Wraps any object store that supports conditional puts and does not retry requests by itself. `destination` names
@@ -147,14 +115,7 @@ impl Store {
     }
 
     fn store_error(&self, path: &str, error: &dyn std::error::Error) -> Error {
-        // Only the innermost error tells whether the host name, the port or the certificate is wrong.
-        let cause =
-            std::iter::successors(error.source(), |error| error.source()).last().map(ToString::to_string);
-        let reason = error.to_string();
-        let reason = cause
-            .filter(|cause| !reason.contains(cause))
-            .map_or(reason.clone(), |cause| format!("{reason}: {cause}"));
-        Error::Store { destination: format!("{}/{path}", self.destination), reason }
+        Error::Store { destination: format!("{}/{path}", self.destination), reason: store::describe(error) }
     }
 
     /// Runs a request, and retries it during an outage.

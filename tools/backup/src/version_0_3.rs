@@ -150,6 +150,8 @@ fn unpack_properties(mut properties: BTreeMap<String, String>) -> BTreeMap<Strin
     for (name, value) in packed.split(';').filter_map(|config| config.split_once('=')) {
         properties.entry(name.into()).or_insert_with(|| value.into());
     }
+    // This had no effect in 0.3. Now it would ask for a bucket, and a compacted log could not be created with it.
+    properties.remove("remote.storage.enable");
     properties
 }
 
@@ -439,7 +441,10 @@ mod tests {
         let properties = |pairs: &[(&str, &str)]| {
             BTreeMap::from_iter(pairs.iter().map(|&(name, value)| (name.to_owned(), value.to_owned())))
         };
-        let packed = properties(&[("flush.ms", "7"), ("other.configs", "flush.ms=5;preallocate=true")]);
+        let packed = properties(&[
+            ("flush.ms", "7"),
+            ("other.configs", "flush.ms=5;preallocate=true;remote.storage.enable=true"),
+        ]);
         assert_eq!(unpack_properties(packed), properties(&[("flush.ms", "7"), ("preallocate", "true")]));
     }
 

@@ -463,6 +463,14 @@ async def compaction_failing(drill, node):
 
 
 @fault
+async def archive_failing(drill, node):
+    """The directory that serves as the bucket does not exist at first."""
+    await run_checked(*drill.rig.commands.line('cluster', 'set', archive=(bucket := f'{drill.rig.root}/archive')))
+    yield Expected('archive_failing', drill.rig.nodes.values())
+    os.mkdir(bucket)
+
+
+@fault
 async def backup_old(drill, node):
     """This fault runs last, because it recurs by itself."""
     await run_checked(*drill.rig.commands.line('backup', 'create', to=f'{drill.rig.root}/backups'))

@@ -74,5 +74,6 @@ fn complete_report() -> Arc<ShardReport> {
     kafka.groups.most_lagging = [GroupReport::default()].into();
     kafka.groups.topic_lags = [TopicLag::default()].into();
     report.kafka = Some(kafka);
+    report.archive = Some(Default::default());
     Arc::new(report)
 }

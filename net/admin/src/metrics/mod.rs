@@ -3,6 +3,7 @@
 //! The encoder writes OpenMetrics, which declares a counter without its `_total` suffix, and `promtool` then finds no
 //! help text for it. So counters are declared under their full names here, and their values are encoded like gauges.
 
+mod archive;
 mod kafka;
 
 pub(crate) use kafka::GroupMetrics;
@@ -292,6 +293,7 @@ impl Collector for NodeMetrics {
             let series = self.reports.iter().map(|r| (vec![shard_label(r)], histogram_of(r)));
             histogram_family(out, (name, scale, help), series)?;
         }
+        archive::encode(out, &self.reports)?;
         kafka::encode_gateway(out, &self.reports)
     }
 }

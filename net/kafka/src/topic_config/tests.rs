@@ -36,7 +36,7 @@ fn value_that_tidelog_does_not_follow_is_stored_and_effective_value_is_reported(
         ("unclean.leader.election.enable", "true", "false"),
         (MIN_INSYNC_REPLICAS, "1", "2"),
         ("flush.ms", "5000", "0"),
-        ("remote.storage.enable", "true", "false"),
+        ("remote.storage.enable", "true", "true"),
         ("segment.jitter.ms", "600000", "600000"),
         ("message.format.version", "2.8-IV1", "2.8-IV1"),
         // Terraform would otherwise set these again in every run.

@@ -34,6 +34,7 @@ const CREATE_EXAMPLES: &str = "Examples:
   tidelog log create region-7 --cluster 127.0.0.1:7101
   tidelog log create clicks --partitions 8 --retention-age 7d --cluster 127.0.0.1:7101
   tidelog log create profiles --partitions 6 --config cleanup.policy=compact --cluster 127.0.0.1:7101
+  tidelog log create history -c remote.storage.enable=true -c local.retention.ms=3600000 --cluster 127.0.0.1:7101
 
 By default, a log retains its records until you remove them with `tidelog log trim`. Size limits apply to each \
 partition separately, and count the data as it is stored. If the log already exists, the command \
@@ -377,7 +378,11 @@ struct PartitionState {
     /// Increases when a disaster recovery may have replaced records, so that an offset can be qualified with it.
     recovery_epoch: u64,
     sealed: bool,
+    /// The size of the records on the nodes' disks.
     bytes: u64,
+    /// The first record that is on the nodes' disks. The records before it are in the cluster's bucket.
+    local_start: u64,
+    archived_bytes: u64,
     leader: u64,
     /// The fencing token of the partition's exclusive writer, if one has been acquired.
     writer_token: Option<JsonId>,
@@ -463,6 +468,13 @@ impl PartitionLine {
             self.id,
             human_size(state.bytes)
         );
+        text.extend((state.local_start > *start).then(|| {
+            format!(
+                ", offsets {start}..{} archived ({} more)",
+                state.local_start,
+                human_size(state.archived_bytes)
+            )
+        }));
         text.extend(state.sealed.then_some(", sealed"));
         text.extend(state.writer_token.map(|JsonId(token)| format!(", writer's fencing token {token}")));
         text.extend(state.cursors.iter().map(|cursor| format!("\n  {}", cursor.describe())));
@@ -480,6 +492,8 @@ fn describe_partitions(log: &Log) -> Result<Vec<PartitionLine>, Error> {
             recovery_epoch: description.bounds.recovery_epoch.get(),
             sealed: description.bounds.sealed,
             bytes: description.bytes,
+            local_start: description.archived.map_or(description.bounds.start, |archived| archived.end).get(),
+            archived_bytes: description.archived.map_or(0, |archived| archived.bytes),
             leader: description.leader.get(),
             writer_token: description.writer_token.map(JsonId),
             cursors: description.cursors.iter().map(CursorLine::of).collect(),
@@ -502,7 +516,7 @@ fn describe_deletion(cluster: &Cluster, name: &LogName) -> Result<String, Error>
         (Some(states), _) => format!(
             " with its {} ({}) in {}",
             count(states.iter().map(|state| state.end - state.start).sum(), "record"),
-            human_size(states.iter().map(|state| state.bytes).sum()),
+            human_size(states.iter().map(|state| state.bytes + state.archived_bytes).sum()),
             count(states.len() as u64, "partition"),
         ),
         // A log that is being deleted cannot be opened, but is still listed.

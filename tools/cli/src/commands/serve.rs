@@ -151,7 +151,9 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
     tidelog_admin::set_log_source(logging::recent_lines);
     let started_at = crate::clock::now();
     let state_machines = super::bench::state_machines(args.bench_state_machine);
-    let engine = tidelog::open_with(config, state_machines).wait().map_err(Failure::failed)?;
+    let engine = tidelog_archive::attach(tidelog::open_with(config, state_machines))
+        .wait()
+        .map_err(Failure::failed)?;
     let recovered_ms = u64::try_from(crate::clock::now().since(started_at).as_millis()).unwrap_or(u64::MAX);
     crate::partition_names::follow(&engine);
     stop_handler.register(&engine);

@@ -1,5 +1,6 @@
 //! `tidelog cluster set`: shows or changes the cluster-wide settings, which the consistent core stores. They control
-//! when the replicas of an offline node are re-replicated to other nodes, and the disk watermarks.
+//! when the replicas of an offline node are re-replicated to other nodes, the disk watermarks, and the
+//! bucket for tiered storage.
 
 use crate::commands::ClusterArgs;
 use crate::commands::member::{MembersClient, forecast};
@@ -8,12 +9,13 @@ use crate::flag;
 use crate::output::OutputArgs;
 use std::time::Duration;
 use tidelog::config::unit::format_duration;
-use tidelog_metadata::{ClusterSettings, Command, DiskWatermark};
+use tidelog_metadata::{ArchiveBucket, ClusterSettings, Command, DiskWatermark};
 
 pub(super) const EXAMPLES: &str = "Examples:
   tidelog cluster set --cluster 127.0.0.1:7101
   tidelog cluster set --rereplicate-after 15min --disk-high 85 --balancing on --cluster 127.0.0.1:7101
   tidelog cluster set --balancing off --cluster 127.0.0.1:7101
+  tidelog cluster set --archive none --cluster 127.0.0.1:7101
 
 The command changes the settings that you give, and then prints the current values. The second example shows the \
 defaults. These settings apply to the whole cluster and take effect without a restart. The settings of a single node \
@@ -21,7 +23,11 @@ are in its configuration file (see `tidelog config`).
 
 While balancing is off, replicas move automatically only when a node is drained, removed or replaced. New nodes get \
 no replicas, and missing replicas are not re-created, so you must add them yourself with \
-`tidelog partition reconfigure`.";
+`tidelog partition reconfigure`.
+
+A log moves its old records to the archive if it has the topic configs remote.storage.enable=true, and \
+local.retention.ms or local.retention.bytes. Each node reads the credentials for S3 from its own AWS_* environment \
+variables. Run `tidelog health` to see whether all nodes can use the bucket.";
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
 enum Balancing {
@@ -36,6 +42,7 @@ struct SettingsLine {
     #[serde(flatten)]
     settings: ClusterSettings,
     balancing: bool,
+    archive: Option<String>,
 }
 
 #[derive(clap::Args, Debug)]
@@ -51,6 +58,10 @@ pub(crate) struct Args {
     /// Whether the cluster balances the replicas over its nodes
     #[arg(long, value_enum, value_name = "SWITCH")]
     balancing: Option<Balancing>,
+    /// The bucket to which tiered logs move their old records: s3://BUCKET/PREFIX, or the absolute path of a directory
+    /// that all nodes share. With `none`, archived records are unavailable until you set the bucket again
+    #[arg(long, value_name = "URL|none", group = "placement")]
+    archive: Option<String>,
     /// With --balancing alone: show which partitions would move, and change nothing
     #[arg(long, requires = "balancing", conflicts_with = "placement")]
     dry_run: bool,
@@ -72,6 +83,8 @@ pub(super) fn run(args: &Args) -> Result<Exit, Failure> {
         disk_high_percent: args.disk_high.unwrap_or(defaults.disk_high_percent),
     };
     requested.check().map_err(Failure::usage)?;
+    let archive = args.archive.as_deref().map(|url| Some(url).filter(|url| *url != "none"));
+    archive.flatten().map_or(Ok(()), ArchiveBucket::check_url).map_err(Failure::usage)?;
     let cluster = MembersClient::connect(&args.cluster)?;
     let should_balance = args.balancing.map(|balancing| balancing == Balancing::On);
     if args.dry_run {
@@ -88,6 +101,10 @@ pub(super) fn run(args: &Args) -> Result<Exit, Failure> {
     if args.rereplicate_after.is_some() || args.disk_high.is_some() {
         core.update_settings(args.rereplicate_after, args.disk_high).wait().map_err(Failure::failed)?;
     }
+    if let Some(url) = archive {
+        cluster.client.cluster().set_archive(url).wait().map_err(Failure::failed)?;
+    }
+    let archive = cluster.client.cluster().archive().wait().map_err(Failure::failed)?;
     let settings = core.settings().wait().map_err(Failure::failed)?;
     let rereplication = match Duration::from_millis(settings.rereplicate_after_ms) {
         Duration::ZERO => {
@@ -111,7 +128,12 @@ pub(super) fn run(args: &Args) -> Result<Exit, Failure> {
         true => "on: partitions move to balance the load",
         false => "off: partitions move only off drained nodes",
     };
-    let text = format!("rereplicate-after {rereplication}\ndisk-high {disks}\nbalancing {moves}");
-    args.output.print(&SettingsLine { settings, balancing }, text)?;
+    let bucket = archive.as_ref().map_or(
+        "none: no record is archived, and records that were archived earlier are unavailable".into(),
+        |url| format!("{url}: tiered logs move their old records to this bucket"),
+    );
+    let text =
+        format!("rereplicate-after {rereplication}\ndisk-high {disks}\nbalancing {moves}\narchive {bucket}");
+    args.output.print(&SettingsLine { settings, balancing, archive }, text)?;
     Ok(Exit::Success)
 }

@@ -12,8 +12,8 @@ use tidelog_types::LogName;
 pub(super) struct TopicConfigArgs {
     /// Set one of Kafka's topic configs, such as cleanup.policy=compact. The flag can be repeated. These configs have
     /// an effect: cleanup.policy, retention.ms, retention.bytes, max.message.bytes, message.timestamp.type,
-    /// delete.retention.ms, min.compaction.lag.ms, max.compaction.lag.ms, min.cleanable.dirty.ratio, segment.bytes and
-    /// segment.ms
+    /// delete.retention.ms, min.compaction.lag.ms, max.compaction.lag.ms, min.cleanable.dirty.ratio, segment.bytes,
+    /// segment.ms, remote.storage.enable, remote.log.copy.disable, local.retention.ms and local.retention.bytes
     #[arg(short = 'c', long = "config", value_name = "KEY=VALUE", value_parser = flag::assignment)]
     configs: Vec<(String, String)>,
 }
