@@ -53,14 +53,20 @@ impl InboxReceiver {
         on_received: impl FnOnce(&mut VecDeque<QueuedRequest>),
     ) -> &mut VecDeque<QueuedRequest> {
         if self.received.is_empty() && !self.is_empty() {
-            let mut buffer = self.shared.lock();
-            std::mem::swap(&mut self.received, &mut buffer.requests);
-            self.shared.unprocessed.store(self.received.len(), Ordering::Relaxed);
-            self.shared.queued.store(0, Ordering::Relaxed);
-            drop(buffer);
-            on_received(&mut self.received);
+            self.receive(on_received);
         }
         &mut self.received
+    }
+
+    /// Takes all queued requests. This is not inlined, because most calls of [`Self::oldest`] do not get here.
+    #[inline(never)]
+    fn receive(&mut self, on_received: impl FnOnce(&mut VecDeque<QueuedRequest>)) {
+        let mut buffer = self.shared.lock();
+        std::mem::swap(&mut self.received, &mut buffer.requests);
+        self.shared.unprocessed.store(self.received.len(), Ordering::Relaxed);
+        self.shared.queued.store(0, Ordering::Relaxed);
+        drop(buffer);
+        on_received(&mut self.received);
     }
 
     /// Lets up to `appends` small appends accumulate without a wake-up. Unless `appends` is 0, something else must

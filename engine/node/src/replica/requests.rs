@@ -208,7 +208,7 @@ impl PartitionReplica {
     /// On a leader, proposes the appends at the front of `queue` as one batch, and returns how many it consumed.
     #[inline]
     fn append(&mut self, cx: &mut Context<'_>, queue: &mut [QueuedRequest]) -> usize {
-        let appender = Appender {
+        let mut appender = Appender {
             id: self.id,
             replica: &mut self.replica,
             writer: &mut self.writer,

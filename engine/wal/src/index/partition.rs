@@ -93,7 +93,7 @@ impl PartitionLog {
     }
 
     /// Adds an entry of `bytes` bytes at `lsn`, in the batch that starts at `batch_lsn`. Indexes must arrive in order.
-    #[inline]
+    #[inline(always)] // passing the arguments would cost as much as extending a span
     pub(crate) fn append(
         &mut self,
         position: Position,

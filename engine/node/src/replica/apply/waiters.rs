@@ -157,11 +157,11 @@ impl<W: RequestCount> WaitingList<W> {
     /// Removes each waiter for an entry up to `up_to`, which must be committed, and passes it to `complete`.
     pub(crate) fn take_up_to(&mut self, up_to: Index, mut complete: impl FnMut(Position, W)) {
         assert!(up_to <= self.committed_index, "an entry must not be acknowledged before it is committed");
-        while self.proposed.front().is_some_and(|(position, _)| position.index <= up_to) {
-            if let Some((position, waiter)) = self.proposed.pop_front() {
-                self.request_count -= waiter.request_count();
-                complete(position, waiter);
-            }
+        while let Some((position, waiter)) =
+            self.proposed.pop_front_if(|(position, _)| position.index <= up_to)
+        {
+            self.request_count -= waiter.request_count();
+            complete(position, waiter);
         }
         while let Some(entry) = self.retries.allocated_mut().and_then(BTreeMap::first_entry) {
             if *entry.key() > up_to {

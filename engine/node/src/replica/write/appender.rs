@@ -57,7 +57,7 @@ impl Appender<'_> {
     /// or a rejection ends the batch, because responding to it may take further protocol steps. Several appends may be
     /// *packed* into a single entry.
     #[inline]
-    pub(crate) fn append(mut self, queue: &mut [QueuedRequest]) -> AppendBatch {
+    pub(crate) fn append(&mut self, queue: &mut [QueuedRequest]) -> AppendBatch {
         // An entry is applied in one call, which could take too long for a pack of commands. Only a `Writer` packs
         // them, because it learns how long they take.
         let may_pack = !MachineView { replica: self.replica, applier: self.applier }.runs_on_any_node();
@@ -228,9 +228,11 @@ fn append_rejection(
         && !state.is_deleted()
         && state.sealed().is_none()
     {
-        let too_large = (largest_record_bytes > record_bytes_max)
-            .then_some(RequestError::TooLarge { bytes: largest_record_bytes, limit: record_bytes_max });
-        return fence.and_then(|fence| fencing_token_rejection(log, granted_tokens, fence)).or(too_large);
+        if let Some(error) = fence.and_then(|fence| fencing_token_rejection(log, granted_tokens, fence)) {
+            return Some(error);
+        } else if largest_record_bytes > record_bytes_max {
+            return Some(RequestError::TooLarge { bytes: largest_record_bytes, limit: record_bytes_max });
+        }
     }
     None
 }

@@ -33,6 +33,7 @@ pub(super) fn check_holder(
 }
 
 /// Checks a fencing token against the consistent core's grants.
+#[inline]
 pub(super) fn fencing_token_rejection(
     log: &Log,
     granted: &GrantedTokens,
