@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use tidelog_types::NodeId;
 
 /// Declares each metric once, generating both its field in `Metrics` and its slot in the flat `u64` array of
-/// `to_words`.
+/// `words`.
 macro_rules! metrics {
     ($($(#[$doc:meta])* $field:ident,)*) => {
         /// Counters and gauges of a shard or a node, as of the end of one event-loop tick.
@@ -23,8 +23,8 @@ macro_rules! metrics {
             pub const WORDS: usize = [$(stringify!($field)),*].len();
 
             #[inline]
-            pub fn to_words(&self) -> [u64; Metrics::WORDS] {
-                [$(self.$field),*]
+            pub fn words(&self) -> [&u64; Metrics::WORDS] {
+                [$(&self.$field),*]
             }
 
             pub fn from_words([$($field),*]: [u64; Metrics::WORDS]) -> Metrics {
@@ -81,13 +81,13 @@ impl Metrics {
     /// because all shards share the disk and the process.
     #[must_use]
     pub fn merge(&self, other: &Metrics) -> Metrics {
-        let words = self.to_words();
-        let other_words = other.to_words();
+        let words = self.words();
+        let other_words = other.words();
         Metrics {
             free_bytes: if self.free_bytes == 0 { other.free_bytes } else { self.free_bytes },
             stalled_ms: self.stalled_ms.max(other.stalled_ms),
             pauses: self.pauses.max(other.pauses),
-            ..Metrics::from_words(core::array::from_fn(|i| words[i].saturating_add(other_words[i])))
+            ..Metrics::from_words(core::array::from_fn(|i| words[i].saturating_add(*other_words[i])))
         }
     }
 }

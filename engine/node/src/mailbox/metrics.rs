@@ -33,7 +33,7 @@ impl SharedMetrics {
         // With this fence, a reader that sees any word written below also sees the sequence number of the previous
         // publication, and so notices that the copy it was reading is being overwritten.
         fence(Ordering::Release);
-        for (word, value) in self.copies[(next_sequence % 2) as usize].iter().zip(&metrics.to_words()) {
+        for (word, value) in self.copies[(next_sequence % 2) as usize].iter().zip(metrics.words()) {
             word.store(*value, Ordering::Relaxed);
         }
         self.sequence.store(next_sequence, Ordering::Release);

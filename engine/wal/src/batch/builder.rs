@@ -106,7 +106,7 @@ impl GrowingBatch {
     }
 
     /// Whether a footer with `extra_spans` more spans still fits if the records end at `end`.
-    #[inline]
+    #[inline(always)]
     fn fits(&self, end: usize, extra_spans: usize, class: RecordClass) -> bool {
         let (spans_max, reserve) = match class {
             RecordClass::Bulk | RecordClass::Reclaim => (ENTRY_SPANS_MAX, self.reserve),
@@ -207,7 +207,7 @@ impl GrowingBatch {
     }
 
     /// Returns the next `bytes` bytes of the last chunk, and advances the offset past them.
-    #[inline]
+    #[inline(always)]
     fn next_slot(&mut self, bytes: usize) -> &mut [u8] {
         let offset = self.offset;
         self.offset += bytes;
@@ -215,7 +215,7 @@ impl GrowingBatch {
     }
 
     /// Accounts for a record that was put, given its encoded header and the length of its payload.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn count_record(&mut self, record: &[u8], payload_len: usize) {
         self.records += 1;
         self.records_crc.add(record);

@@ -104,7 +104,7 @@ impl EndOffsets {
     ///
     /// # Errors
     /// The offset at which the entry has to begin. After an unknown entry, that offset is only a lower bound.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn check_next(&self, entry: &EntryMeta) -> Result<(), Offset> {
         let previous_index = entry.position.index.prev();
         let (known_index, end) = self.known_up_to(previous_index);

@@ -59,7 +59,7 @@ impl Tickets {
     }
 
     /// Issues the ticket for an operation after which the log ends at `last_index` and the hard state has `generation`.
-    #[inline]
+    #[inline(always)]
     pub(super) fn issue(&mut self, last_index: Index, generation: Generation) -> Ticket {
         self.issued = Ticket(self.issued.0 + 1);
         self.pending.push_back(PendingTicket { ticket: self.issued, last_index, generation });
