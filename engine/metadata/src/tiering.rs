@@ -48,7 +48,8 @@ pub struct LocalRetention {
 
 impl LocalRetention {
     const ENABLED: &str = "remote.storage.enable";
-    const PAUSED: &str = "remote.log.copy.disable";
+    /// The property that pauses the uploads.
+    pub const PAUSED: &str = "remote.log.copy.disable";
     const AGE_MS: &str = "local.retention.ms";
     const BYTES: &str = "local.retention.bytes";
 
@@ -58,6 +59,12 @@ impl LocalRetention {
         let limit = |name| properties.get(name)?.parse().ok();
         is_set(properties, Self::ENABLED)
             .then(|| LocalRetention { age_ms: limit(Self::AGE_MS), bytes: limit(Self::BYTES) })
+    }
+
+    /// Like [`Self::of`], but without any limits while the uploads are paused.
+    pub fn enforced(properties: &Properties) -> Option<LocalRetention> {
+        let limits = LocalRetention::of(properties)?;
+        Some(if is_set(properties, Self::PAUSED) { LocalRetention::default() } else { limits })
     }
 
     /// Stores the limits in the properties of a log. Without any limit, tiering is switched off.
@@ -81,12 +88,7 @@ impl LogInfo {
     /// The log's local retention, if its old records move to the cluster's bucket.
     /// While its uploads are paused, it has no limits.
     pub fn local_retention(&self) -> Option<LocalRetention> {
-        let limits = LocalRetention::of(&self.properties)?;
-        Some(if is_set(&self.properties, LocalRetention::PAUSED) {
-            LocalRetention::default()
-        } else {
-            limits
-        })
+        LocalRetention::enforced(&self.properties)
     }
 }
 

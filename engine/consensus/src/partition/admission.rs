@@ -93,7 +93,13 @@ impl ProposalBatch<'_> {
             };
         }
         if replica.log().newest_state().is_restoring()
-            && !matches!(proposal, Proposal::Settings { .. } | Proposal::Delete | Proposal::Compact { .. })
+            && !matches!(
+                proposal,
+                Proposal::Settings { .. }
+                    | Proposal::Delete
+                    | Proposal::Compact { .. }
+                    | Proposal::Offload { .. }
+            )
         {
             return Err(Rejection::Restoring);
         }

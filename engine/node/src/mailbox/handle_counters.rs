@@ -18,10 +18,12 @@ pub enum Caller {
     /// or they were counted where they arrived.
     #[default]
     Node,
+    /// The archive. It is not counted either, and may read a log that is being restored.
+    Archive,
 }
 
 /// The counts of each [`Caller`], in the order of its variants.
-pub(crate) type CallerCounts = [RequestCounts; 3];
+pub(crate) type CallerCounts = [RequestCounts; 4];
 
 /// The caller of a request, and the time at which the shard has received the request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -93,7 +95,7 @@ impl HandleCounters {
     pub(crate) fn reports(&mut self, shared: &SharedMetrics) -> [RequestReport; 2] {
         let rejections = shared.take_rejections();
         self.counts.iter_mut().zip(rejections).for_each(|(counts, rejected)| counts.absorb(rejected));
-        let [kafka, application, _] = &self.counts;
+        let [kafka, application, ..] = &self.counts;
         [kafka.report(Via::Kafka), application.report(Via::Embedded)]
     }
 }

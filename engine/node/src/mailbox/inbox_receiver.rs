@@ -37,8 +37,12 @@ impl InboxReceiver {
     /// Returns the flags for what has happened to reads since the last call.
     #[inline]
     pub(crate) fn take_read_events(&self) -> u8 {
-        let flags = &self.shared.read_events;
-        if flags.load(Ordering::Relaxed) == 0 { 0 } else { flags.swap(0, Ordering::Acquire) }
+        if self.has_read_events() { self.shared.read_events.swap(0, Ordering::Acquire) } else { 0 }
+    }
+
+    #[inline]
+    pub(crate) fn has_read_events(&self) -> bool {
+        self.shared.read_events.load(Ordering::Relaxed) != 0
     }
 
     pub(crate) fn archive(&self) -> &ArchiveMailbox {

@@ -393,7 +393,8 @@ impl Shard {
     /// The number of requests and responses that are waiting for this shard. A caller that drives the shard without a
     /// thread must tick it when this number has grown since the last tick.
     pub fn pending_messages(&self) -> usize {
-        self.base.inbox.len() + self.base.siblings.as_ref().map_or(0, Siblings::response_count)
+        let response_count = self.base.siblings.as_ref().map_or(0, Siblings::response_count);
+        self.base.inbox.len() + response_count + usize::from(self.base.inbox.has_read_events())
     }
 
     /// Runs one iteration of the event loop. `wait` limits how long it may block for work, and events for the node are

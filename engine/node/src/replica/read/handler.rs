@@ -25,6 +25,7 @@ use super::queue::{Condition, READS_WAITING_MAX, ReadQueue, WaitKey};
 use super::round_effects::RoundEffects;
 use super::round_waiter::RoundWaiter;
 use crate::mailbox::archive::{ArchiveRequest, ArchiveResult};
+use crate::mailbox::handle_counters::Caller;
 use crate::mailbox::inbox::RETRY_AFTER;
 use crate::mailbox::reply_to::ReplyTo;
 use crate::model::transport::Work;
@@ -69,6 +70,10 @@ pub(crate) struct ReadHandler<'a> {
 /// Whether a read comes from a network client, which retries it at another node if it is rejected.
 fn is_from_network_client(read: &PendingRead) -> bool {
     matches!(read.reply_to, ReplyTo::Client(_))
+}
+
+fn is_from_archive(read: &PendingRead) -> bool {
+    matches!(read.reply_to, ReplyTo::Local(_, arrival) if arrival.caller == Caller::Archive)
 }
 
 /// Whether a rejected read is retried at a node that is not held back. Network clients do that, and so does the long
@@ -145,7 +150,7 @@ impl ReadHandler<'_> {
         let marks = self.applier.watermarks(self.replica);
         match read.wait_condition {
             // A reader would mistake a partially restored log for the complete log.
-            _ if self.replica.state().is_restoring() => {
+            _ if self.replica.state().is_restoring() && !is_from_archive(&read) => {
                 self.clients.respond_to_readers(read, Err(restoring_error()))
             }
             Until::Applied | Until::NonEmptyResult if marks.applied < index => {
@@ -695,9 +700,11 @@ impl ReadHandler<'_> {
             return self.clients.respond_to_readers(read, Err(RequestError::busy(RETRY_AFTER)));
         }
         read.min_offset = archived.start;
+        // After a snapshot point, the state is ahead of the entries, and a response must not exceed its own bounds.
+        let end = archived.end.min(committed_bounds(self.replica).end);
         let request = ArchiveRequest {
             partition: self.id,
-            offsets: Offsets { end: read.to.map_or(archived.end, |to| to.min(archived.end)), ..archived },
+            offsets: Offsets { end: read.to.map_or(end, |to| to.min(end)), ..archived },
             from: read.from,
             bytes_max: read.bytes_max.clamp(1, APPEND_BYTES_MAX),
             epochs: self.replica.state().recovery_epochs().clone(),
