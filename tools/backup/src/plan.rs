@@ -14,7 +14,7 @@ use crate::manifest::{
 use crate::{COPIES_MAX, Error, Result, Store, requirements, run_concurrently};
 use bytes::Bytes;
 use std::time::Duration;
-use tidelog_metadata::{Command, LogInfo, LogSpec, Properties};
+use tidelog_metadata::{Command, LocalRetention, LogInfo, LogSpec, Properties};
 use tidelog_protocol::Cursor;
 use tidelog_types::record::records_in_buffers;
 use tidelog_types::{
@@ -30,6 +30,11 @@ const BATCH_ENTRIES_MAX: usize = 1024;
 /// takes up offsets without holding records, so that the imported records get their original offsets.
 const GAP_RECORDS_MAX: u64 = u32::MAX as u64;
 const GAP_ENTRY_BYTES: u64 = 128;
+/// How far a partition may exceed its local retention, because the archive uploads whole objects, and several at once.
+const LOCAL_EXCESS_BYTES: u64 = 32 << 20;
+const LOCAL_EXCESS_MS: u64 = 3600 * 1000;
+
+pub(crate) const SET_BUCKET: &str = "Set one with `tidelog cluster set --archive`";
 
 /// The options of a restore. By default, everything in the newest complete backup is restored.
 #[derive(Clone, Debug, Default)]
@@ -96,6 +101,8 @@ pub(crate) struct PartitionPlan {
     pub(crate) chunks: Vec<Chunk>,
     /// Whether the original partition fed a state machine. A point-in-time restore may replay it without a snapshot.
     pub(crate) needs_state_machine: bool,
+    /// If the log is tiered, the size of the records that the nodes keep while the archive is up to date.
+    pub(crate) local_bytes_max: Option<u64>,
     /// The reason why the partition may be missing records that it had at the target time.
     gap_reason: Option<String>,
 }
@@ -385,6 +392,7 @@ impl Planner<'_> {
             saved: saved.clone(),
             chunks: Vec::new(),
             needs_state_machine: saved.state.is_some(),
+            local_bytes_max: None,
             gap_reason: None,
         };
         let chains = Chains::new(&self.history.list_files(&saved.dir).await?.0);
@@ -601,6 +609,38 @@ impl LogPlan {
         }
     }
 
+    /// Plans for the archive to take the old records of a tiered log during its restore. Returns a warning if that is
+    /// not possible.
+    pub(crate) fn plan_tiering(&mut self, has_bucket: bool, now_ms: u64) -> Option<String> {
+        let name = &self.name;
+        let retention = LocalRetention::enforced(&self.properties)?;
+        if self.partitions.iter().any(|partition| partition.saved.carried.is_some()) {
+            // The carried set is imported last, and a partition with archived records would reject it.
+            self.properties.insert(LocalRetention::PAUSED.into(), "true".into());
+            return Some(format!(
+                "the log {name} has compacted records, so its uploads to the archive are paused. Resume them with \
+                 `tidelog log alter {name} --config {}=false`",
+                LocalRetention::PAUSED
+            ));
+        } else if !has_bucket {
+            return Some(format!("the log {name} is tiered, but this cluster has no bucket. {SET_BUCKET}"));
+        }
+        for partition in self.partitions.iter_mut().filter(|partition| !partition.needs_state_machine) {
+            let young_bytes = retention.age_ms.map(|age_ms| {
+                let oldest_ms = now_ms.saturating_sub(age_ms).saturating_sub(age_ms.min(LOCAL_EXCESS_MS));
+                let chunks = partition.chunks.iter().filter(|chunk| chunk.time_ms >= oldest_ms);
+                chunks.map(|chunk| chunk.file.content_bytes()).sum()
+            });
+            let local_bytes = young_bytes.into_iter().chain(retention.bytes).min();
+            partition.local_bytes_max = local_bytes.map(|bytes| bytes.saturating_add(LOCAL_EXCESS_BYTES));
+        }
+        None
+    }
+
+    pub(crate) fn is_tiered(&self) -> bool {
+        LocalRetention::of(&self.properties).is_some()
+    }
+
     /// Whether the log with this id was created from this plan, possibly by an earlier call.
     pub(crate) fn has_created(&self, log: LogId) -> bool {
         log.0 >> 64 == u128::from(self.id_prefix)
@@ -649,7 +689,7 @@ impl PartitionPlan {
         // A step without offsets imports a part of the snapshot, and the shift doubles its size.
         let step_bytes =
             |step: ImportStep<'_>| step.file.content_bytes() << u8::from(step.offsets.is_empty());
-        self.steps(imported_end).map(step_bytes).sum::<u64>()
+        self.steps(imported_end).map(step_bytes).sum::<u64>().min(self.local_bytes_max.unwrap_or(u64::MAX))
             + self.first_offset().0.saturating_sub(imported_end.0) / GAP_RECORDS_MAX * GAP_ENTRY_BYTES
     }
 

@@ -6,7 +6,7 @@
 
 use crate::manifest::SavedCore;
 use crate::nodes::ReachableNodes;
-use crate::plan::{LogPlan, PartitionPlan, Plan, RestoreOptions, iso_time};
+use crate::plan::{LogPlan, PartitionPlan, Plan, RestoreOptions, SET_BUCKET, iso_time};
 use crate::remote::RemotePartition;
 use crate::{COPIES_MAX, Error, Progress, REQUESTS_MAX, Result, Store, run_concurrently};
 use serde::Serialize;
@@ -41,7 +41,8 @@ pub(crate) struct CorePreview {
 
 impl CorePreview {
     /// Applies the plan's commands to a copy of the core. This also adjusts the plan: replica counts are lowered to the
-    /// number of nodes, and a client that the cluster has revoked loses its grants.
+    /// number of nodes, tiered logs count on the cluster's bucket, and a client that the cluster has revoked loses its
+    /// grants.
     pub(crate) async fn run(client: &Client, nodes: &ReachableNodes, plan: &mut Plan) -> Result<CorePreview> {
         let (core, snapshot_header) = RemotePartition::core(client).read_core().await?;
         // The recovery epoch is 0 unless the core has been through a disaster recovery or a restore.
@@ -66,6 +67,7 @@ impl CorePreview {
         // In a new recovery epoch, the core's leader seeds the counter of partition ids. Any seed will do for the copy.
         preview.apply(&Command::SeedPartitionIds(1))?;
         for log in &mut plan.logs {
+            plan.warnings.extend(log.plan_tiering(preview.core.map().archive().is_some(), nodes.now_ms()));
             // Keep a log that an earlier call of this restore created. Any other log of the same name is replaced.
             match preview.core.map().log_named(&log.name).map(|it| it.id) {
                 Some(id) if log.has_created(id) => continue,
@@ -160,12 +162,16 @@ impl CorePreview {
             if let Some(available) = available_bytes.filter(|available| *available < needed_bytes) {
                 let needed_mib = needed_bytes.div_ceil(1 << 20);
                 let available_mib = available >> 20;
+                let advice = match map.archive().is_none() && plan.logs.iter().any(LogPlan::is_tiered) {
+                    true => &format!("Tiered logs need less space if the cluster has a bucket. {SET_BUCKET}"),
+                    false => "Free space, add nodes, or take the risk of a full disk with --ignore-space",
+                };
                 return reject(
                     format!(
                         "node {node} needs {needed_mib} MiB for the restore, but has only {available_mib} MiB free \
                          below the disk-high watermark"
                     ),
-                    "Free space, add nodes, or take the risk of a full disk with --ignore-space",
+                    advice,
                 );
             }
         }

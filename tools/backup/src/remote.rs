@@ -47,7 +47,7 @@ pub(crate) async fn sleep(client: &Client, time: Duration) {
 /// A handle for sending requests to one partition.
 #[derive(Clone)]
 pub(crate) struct RemotePartition {
-    client: Client,
+    pub(crate) client: Client,
     pub(crate) id: PartitionId,
     /// How error messages refer to the partition.
     pub(crate) subject: String,

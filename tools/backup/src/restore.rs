@@ -46,6 +46,9 @@ const ATTEMPTS_MAX: u32 = 4;
 const STATE_MACHINE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The number of consecutive polls without a newly listed state machine after which the restore fails.
 const STATE_MACHINE_POLLS_MAX: u32 = 20;
+/// The interval at which a partition is polled until the archive has made room, and the polls in two minutes.
+const UPLOAD_POLL_INTERVAL: Duration = Duration::from_millis(100);
+const UPLOAD_POLLS_MAX: usize = 1200;
 
 /// The result of a restore, or the plan of a dry run.
 #[derive(Clone, Debug, Serialize)]
@@ -480,6 +483,24 @@ impl<'a> PartitionRestore<'a> {
             (import_result, next_file) = join(import, OptionFuture::from(reads.next())).await;
             import_result?;
             progress.on_transferred(step.file.content_bytes());
+            self.await_uploads().await?;
+        }
+        Ok(())
+    }
+
+    /// Waits while the nodes have more records of a tiered log than the check of their disks has allowed for.
+    async fn await_uploads(&self) -> Result<()> {
+        let Some(bytes_max) = self.plan.local_bytes_max else { return Ok(()) };
+        let mut delays = std::iter::repeat_n(UPLOAD_POLL_INTERVAL, UPLOAD_POLLS_MAX);
+        while self.remote.describe().await?.bytes > bytes_max {
+            let delay = delays.next().ok_or_else(|| {
+                Error::Rejected(format!(
+                    "{}: its records do not move to the archive. `tidelog health` shows why. Repeat the restore to \
+                     resume it",
+                    self.remote.subject
+                ))
+            })?;
+            sleep(&self.remote.client, delay).await;
         }
         Ok(())
     }
