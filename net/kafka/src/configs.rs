@@ -7,8 +7,8 @@ use crate::catalog::Catalog;
 use crate::client::{Client, DESCRIBE_GROUP, DESCRIBE_TOPIC, WRITE_GROUP};
 use crate::gateway::Gateway;
 use crate::topic_config::{
-    CLEANUP_POLICY, MAX_MESSAGE_BYTES, OPERATION_DELETE, RETENTION_BYTES, RETENTION_MS, SOURCE_DEFAULT,
-    TopicConfig,
+    CLEANUP_POLICY, ConfigEdit, MAX_MESSAGE_BYTES, OPERATION_DELETE, RETENTION_BYTES, RETENTION_MS,
+    SOURCE_DEFAULT, TopicConfig,
 };
 use crate::topics::{CONCURRENT_TOPICS_MAX, authorize, owned_topic, refresh_if_committed};
 use crate::wire::messages::describe_configs::{self, Config};
@@ -186,6 +186,9 @@ async fn edit_topic(
             Edit::Apply(changes) => config.apply(changes)?,
         }
         let (settings, properties) = config.to_log_settings(log.settings);
+        ConfigEdit::check_change(&client.gateway.node.cluster, log, &properties)
+            .await
+            .map_err(|reason| Code::INVALID_CONFIG.with_message(reason))?;
         // MirrorMaker sends the configs of all its topics again at every interval.
         if validate_only || catalog.is_fresh && (settings, &properties) == (log.settings, &log.properties) {
             return Ok(());

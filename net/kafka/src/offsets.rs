@@ -46,8 +46,11 @@ fn leader_replica(
 enum Query {
     Start,
     End,
-    /// An offset in Kafka's tiered storage, which Tidelog does not have.
-    Tiered,
+    /// The first record that is on the nodes' disks.
+    LocalStart,
+    /// The last archived record, and the record after it. Neither exists unless the partition has archived records.
+    LastArchived,
+    NextToArchive,
     Time(Target),
 }
 
@@ -56,9 +59,11 @@ impl Query {
         match (timestamp, version) {
             (0.., _) => Ok(Query::Time(Target::AtLeast(timestamp))),
             (LATEST, _) => Ok(Query::End),
-            (EARLIEST, _) | (EARLIEST_LOCAL, 8..) => Ok(Query::Start),
+            (EARLIEST, _) => Ok(Query::Start),
+            (EARLIEST_LOCAL, 8..) => Ok(Query::LocalStart),
             (MAX_TIMESTAMP, 7..) => Ok(Query::Time(Target::Highest)),
-            (LATEST_TIERED, 9..) | (EARLIEST_PENDING_UPLOAD, 11..) => Ok(Query::Tiered),
+            (LATEST_TIERED, 9..) => Ok(Query::LastArchived),
+            (EARLIEST_PENDING_UPLOAD, 11..) => Ok(Query::NextToArchive),
             _ => Err(Code::UNSUPPORTED_VERSION),
         }
     }
@@ -128,10 +133,14 @@ async fn find(client: &Client<'_>, replica: &LocalReplica, query: Query, deadlin
     let node = &client.gateway.node;
     let bounds =
         read(replica, Start::End, 0, ConsistencyLevel::Linearizable).await.map_err(read_error_code)?.bounds;
+    let archived_end =
+        async || Ok::<_, Code>(replica.describe().await?.archived.map(|archived| archived.end));
     let found = match query {
         Query::Start => Some((bounds.start, -1)),
         Query::End => Some((bounds.end, -1)),
-        Query::Tiered => None,
+        Query::LocalStart => Some((archived_end().await?.unwrap_or(bounds.start), -1)),
+        Query::LastArchived => archived_end().await?.map(|end| (Offset(end.0 - 1), -1)),
+        Query::NextToArchive => archived_end().await?.map(|end| (end, -1)),
         Query::Time(_) if node.now() >= deadline => return Err(NOT_READY),
         Query::Time(target) => {
             let search = Box::pin(TimeLookup::run(client, replica, target, bounds.end));

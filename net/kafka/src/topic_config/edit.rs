@@ -1,9 +1,14 @@
 //! [`ConfigEdit`] changes topic configs for a client of the native protocol, by the same rules as the gateway.
 
-use super::TopicConfig;
-use super::settings::{Effect, Setting};
-use tidelog_metadata::Properties;
+use super::settings::{CLEANUP_POLICY, Effect, Setting};
+use super::{TopicConfig, value_in};
+use futures_util::{StreamExt, TryStreamExt, stream};
+use tidelog_metadata::{LogInfo, Properties};
+use tidelog_node::Cluster;
 use tidelog_types::LogSettings;
+
+/// The maximum number of partitions that are described at once.
+const DESCRIPTIONS_MAX: usize = 64;
 
 /// The names of topic configs, each with its new value, or with `None` to restore Kafka's default.
 #[derive(Clone, Debug, Default)]
@@ -27,9 +32,43 @@ impl ConfigEdit {
         let mut config = TopicConfig::from_stored(settings, properties, replicas);
         let result = self.0.iter().try_for_each(|(name, value)| config.set(name, value.as_deref()));
         result
-            .and_then(|()| config.check_lags())
+            .and_then(|()| config.check_combinations())
             .map_err(|rejection| rejection.message.unwrap_or_default())?;
         Ok(config.to_log_settings(settings))
+    }
+
+    /// Checks that a log may get these properties. It cannot be compacted while it has archived records.
+    ///
+    /// # Errors
+    /// The reason why it may not, or why that is unknown.
+    pub async fn check_change(
+        cluster: &Cluster,
+        log: &LogInfo,
+        properties: &Properties,
+    ) -> Result<(), String> {
+        let is_compacted = |properties: &Properties| value_in(properties, CLEANUP_POLICY).contains("compact");
+        if is_compacted(&log.properties) || !is_compacted(properties) {
+            return Ok(());
+        }
+        let has_archived_records = async {
+            // Without a bucket, the change must not depend on the partitions' leaders.
+            if cluster.archive().await?.is_none() {
+                return Ok(false);
+            }
+            let descriptions = stream::iter(Vec::from_iter(log.partitions.iter()))
+                .map(|id| cluster.partition_by_id(id).describe());
+            descriptions
+                .buffer_unordered(DESCRIPTIONS_MAX)
+                .try_any(|it| std::future::ready(it.archived.is_some()))
+                .await
+        };
+        match has_archived_records.await {
+            Ok(false) => Ok(()),
+            Ok(true) => {
+                Err("a log cannot be compacted until its archived records have expired or are trimmed".into())
+            }
+            Err(error) => Err(format!("cannot tell whether the log has archived records: {error}")),
+        }
     }
 
     /// Returns the configs that this edit sets, but that do not change Tidelog's behaviour.

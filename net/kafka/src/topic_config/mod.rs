@@ -19,7 +19,7 @@ use settings::{
     MIN_INSYNC_REPLICAS, SEGMENT_BYTES, SEGMENT_MS, SETTINGS, Setting, TIMESTAMP_TYPE, elements,
 };
 use std::num::NonZeroU64;
-use tidelog_metadata::{LogInfo, Properties};
+use tidelog_metadata::{LocalRetention, LogInfo, Properties};
 use tidelog_types::LogSettings;
 use tidelog_types::limits::PAYLOAD_BYTES_MAX;
 
@@ -163,7 +163,7 @@ impl TopicConfig {
     pub(crate) fn replace(&mut self, configs: &[create_topics::Setting]) -> Result<(), Rejection> {
         self.overrides.retain(|name, _| Setting::named(name).is_none());
         configs.iter().try_for_each(|config| self.set(&config.name, config.value.as_deref()))?;
-        self.check_lags()
+        self.check_combinations()
     }
 
     /// Applies the operations of IncrementalAlterConfigs.
@@ -184,7 +184,7 @@ impl TopicConfig {
                 _ => return Err(invalid(name, "does not support this operation")),
             }
         }
-        self.check_lags()
+        self.check_combinations()
     }
 
     /// Validates and sets a config, or resets it to its default if `value` is `None`.
@@ -212,7 +212,18 @@ impl TopicConfig {
         Ok(())
     }
 
-    fn check_lags(&self) -> Result<(), Rejection> {
+    /// Rejects the combinations of configs that Kafka rejects.
+    fn check_combinations(&self) -> Result<(), Rejection> {
+        if let Some(local) = LocalRetention::of(&self.overrides) {
+            if self.get(CLEANUP_POLICY).contains("compact") {
+                return Err(invalid("remote.storage.enable", "must be false for a compacted topic"));
+            }
+            for (name, local_limit) in [(RETENTION_MS, local.age_ms), (RETENTION_BYTES, local.bytes)] {
+                if self.limit(name).is_some_and(|limit| local_limit > Some(limit.get())) {
+                    return Err(invalid(&format!("local.{name}"), &format!("must be at most {name}")));
+                }
+            }
+        }
         let [min, max] =
             [MIN_COMPACTION_LAG_MS, MAX_COMPACTION_LAG_MS].map(|name| self.get(name).parse::<i64>().ok());
         if min > max {

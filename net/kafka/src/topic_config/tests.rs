@@ -160,3 +160,17 @@ fn compaction_settings_have_kafka_defaults_and_follow_the_configs() {
         }
     );
 }
+
+#[test]
+fn tiered_topic_is_not_compacted_and_its_local_retention_is_within_its_retention() {
+    let is_valid =
+        |configs: &[(&str, &str)]| create(&[&[("remote.storage.enable", "true")], configs].concat()).is_ok();
+    assert!(!is_valid(&[(CLEANUP_POLICY, "compact,delete")]));
+    assert!(!is_valid(&[(RETENTION_MS, "100"), ("local.retention.ms", "101")]));
+    assert!(!is_valid(&[(RETENTION_BYTES, "100"), ("local.retention.bytes", "101")]));
+    assert!(is_valid(&[
+        (RETENTION_MS, "100"),
+        ("local.retention.ms", "100"),
+        ("local.retention.bytes", "101")
+    ]));
+}
