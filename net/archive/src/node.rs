@@ -43,7 +43,12 @@ pub(crate) struct LocalNode {
 
 impl LocalNode {
     pub(crate) fn new(handles: Handles, cluster: Cluster, options: Options) -> LocalNode {
-        LocalNode { handles: handles.for_caller(Caller::Node), cluster, options, traffic: Traffic::default() }
+        LocalNode {
+            handles: handles.for_caller(Caller::Archive),
+            cluster,
+            options,
+            traffic: Traffic::default(),
+        }
     }
 
     pub(crate) fn now(&self) -> Monotonic {
@@ -71,11 +76,17 @@ impl LocalNode {
         self.handles.catalog().map.unwrap_or_default()
     }
 
+    /// Returns the name of a partition's log, and the partition's number in it.
+    pub(crate) fn name_of(&self, id: PartitionId) -> Option<(String, u32)> {
+        let map = self.catalog();
+        let entry = map.entry(id)?;
+        Some((map.log(entry.log)?.name.clone(), entry.number))
+    }
+
     /// Names a partition in a message.
     pub(crate) fn subject(&self, id: PartitionId) -> String {
-        let map = self.catalog();
-        match map.entry(id).and_then(|entry| Some((entry.number, map.log(entry.log)?))) {
-            Some((number, log)) => format!("partition {number} of log {}", log.name),
+        match self.name_of(id) {
+            Some((log, number)) => format!("partition {number} of log {log}"),
             None => format!("the partition with id {id}"),
         }
     }

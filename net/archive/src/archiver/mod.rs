@@ -186,24 +186,30 @@ impl<'a> Archiver<'a> {
                 }
             };
             (led.sizes, led.next_turn_at) = (memory.sizes, self.node.now().after(pause));
-            led.memory = Some(memory);
+            // The uploads of a backlog must not wait for the next tick.
+            if pause.is_zero() && memory.sizes.backlog >= self.node.options.chunk_bytes as u64 {
+                self.queue.borrow_mut().push_back((id, generation, log, memory));
+            } else {
+                led.memory = Some(memory);
+            }
         }
     }
 
     /// Finds the partitions that have objects although their logs are no longer tiered, or were deleted.
     async fn survey_bucket(&self) {
-        let mut pause = IDLE_TICK;
+        let (mut pause, mut reported_orphans) = (IDLE_TICK, BTreeSet::new());
         loop {
             self.node.sleep(pause).await;
             if self.node.catalog().archive().is_some() {
                 // The regular check of the bucket reports a failure.
                 let interval = self.node.options.deletion_delay / SURVEYS_PER_DELAY;
-                pause = self.survey().await.map_or(RETRY_PAUSE.1.min(interval), |()| interval).max(IDLE_TICK);
+                let result = self.survey(&mut reported_orphans).await;
+                pause = result.map_or(RETRY_PAUSE.1.min(interval), |()| interval).max(IDLE_TICK);
             }
         }
     }
 
-    async fn survey(&self) -> Result<(), Failure> {
+    async fn survey(&self, reported_orphans: &mut BTreeSet<PartitionId>) -> Result<(), Failure> {
         let bucket = self.buckets.get().await?;
         for id in bucket.partitions().await? {
             match self.node.catalog().lifecycle(id) {
@@ -214,6 +220,10 @@ impl<'a> Archiver<'a> {
                     Collector { node: self.node, bucket: &bucket, id }.delete_all().await?;
                 }
                 // The consistent core has lost the creation of an orphan, which an operator can give a name again.
+                PartitionLifecycle::Orphan if reported_orphans.insert(id) => tracing::warn!(
+                    partition = %id,
+                    "the bucket has objects of an orphaned partition under the prefix {id}, and keeps them"
+                ),
                 _ => {}
             }
         }

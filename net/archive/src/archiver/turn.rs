@@ -12,7 +12,7 @@ use crate::reader::Reader;
 use crate::upload::Upload;
 use std::time::Duration;
 use tidelog_metadata::LocalRetention;
-use tidelog_protocol::{Description, Operation, Start};
+use tidelog_protocol::{Bounds, Description, Operation, Start};
 use tidelog_types::{Archived, Expire, Monotonic, Offset, OffsetAndEpoch, PartitionId, ReplicatedMs, record};
 
 /// The pause while a cursor protects records that have expired. The cursor itself may expire meanwhile.
@@ -61,7 +61,7 @@ impl Turn<'_> {
         memory.sizes.local = description.bytes;
         memory.sizes.archived = description.archived.map_or(0, |archived| archived.bytes);
         // New settings are on their way, and will cause another turn.
-        if description.settings_version != self.log.settings_version || description.settings.is_restoring() {
+        if description.settings_version != self.log.settings_version {
             return Ok(Duration::MAX);
         }
         let expiry_pause = self.expire(&description, now, memory).await;
@@ -172,18 +172,31 @@ impl Turn<'_> {
         let Some(archived) = description.archived else { return Ok(Duration::MAX) };
         if self.node.now() >= memory.next_check_at {
             let (bucket, start) = (self.buckets.get().await?, description.bounds.start);
-            self.last_chunk(&bucket, description, archived).await?;
             let belongs = |chunk: &Chunk| chunk.belongs_to(&description.recovery_epochs);
             let first_chunks = bucket.list(self.id, start, self.node.options.listing_len, belongs).await?;
-            if let Some(next) =
-                first_chunks.iter().map(|chunk| chunk.start).min().filter(|next| *next > start)
-            {
-                return Err(bucket.hole_failure(self.id, &format!("the offsets {start}..{next}")));
+            let first_stored = first_chunks.iter().map(|chunk| chunk.start).fold(archived.end, Offset::min);
+            if first_stored > start {
+                return Err(self.missing_start_failure(&bucket, description, first_stored));
             }
+            self.last_chunk(&bucket, description, archived).await?;
             memory.next_check_at =
                 self.node.now().after(self.node.options.deletion_delay / COLLECTIONS_PER_DELAY);
         }
         Ok(memory.next_check_at.since(self.node.now()))
+    }
+
+    /// Describes the loss of the first archived records. A disaster recovery can cause it, by undoing the trim after
+    /// which their objects were deleted.
+    fn missing_start_failure(&self, bucket: &Bucket<'_>, description: &Description, end: Offset) -> Failure {
+        let Bounds { start, recovery_epoch, .. } = description.bounds;
+        let failure = bucket.hole_failure(self.id, &format!("the offsets {start}..{end}"));
+        match self.node.name_of(self.id).filter(|_| recovery_epoch.0 > 0) {
+            Some((log, number)) => format!(
+                "{failure}. If a disaster recovery has undone their trim, repeat it: tidelog log trim {log} \
+                 --partition {number} --before {end}"
+            ),
+            None => failure,
+        }
     }
 
     async fn expire(

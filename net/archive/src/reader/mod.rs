@@ -1,12 +1,11 @@
 //! [`Reader`] serves the shards' reads of archived records.
 //!
-//! A read downloads only the frames that it returns. If it begins where an earlier one ended, it continues a *stream*,
-//! which keeps the rest of its frames and reads ahead. The streams share a fixed amount of memory, and a stream reads
-//! ahead by at most half of what it has returned, so that little is downloaded in vain.
+//! A read downloads only the frames that it returns, unless the [`Cache`] has them. Afterwards it may read ahead.
 //!
 //! A failed read is remembered and repeated, until it succeeds or its records are trimmed. It raises the alarm
 //! meanwhile, and keeps the node from releasing further records of its partition.
 
+mod cache;
 mod span;
 
 use crate::Failure;
@@ -14,7 +13,7 @@ use crate::bucket::{Bucket, Buckets, chunk_path};
 use crate::chunk::Chunk;
 use crate::index::Index;
 use crate::node::{LocalNode, REQUEST_TIMEOUT, count};
-use futures_channel::oneshot;
+use cache::{Cache, Purpose};
 use futures_util::{StreamExt, stream};
 use span::Span;
 use std::cell::RefCell;
@@ -23,41 +22,15 @@ use std::time::Duration;
 use tidelog_node::internal::engine::{ArchiveRead, ArchiveReads, ArchiveRequest, ArchivedPage};
 use tidelog_node::{Error, RequestError};
 use tidelog_protocol::Start;
-use tidelog_types::{Monotonic, Offset, Offsets, PartitionId, RecoveryEpoch};
+use tidelog_types::{Offset, Offsets, PartitionId};
 use tokio::sync::Semaphore;
 
 /// The maximum number of reads that download at once.
 const READS_MAX: usize = 32;
 /// The maximum number of reads that wait for their turn or download. The shards hold back any further reads.
 const ACCEPTED_READS_MAX: usize = 4096;
-/// The memory of all streams, in chunks.
-const STREAM_CHUNKS_MAX: usize = 8;
-const STREAMS_MAX: usize = 4096;
-/// The time after which an unused stream is dropped.
-const STREAM_TIMEOUT: Duration = Duration::from_secs(10);
 /// The interval at which the failed reads are repeated.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
-
-/// The state that a read leaves for the read that continues it.
-struct Stream {
-    span: Span,
-    /// The download of the frames after `span`, and its maximum size.
-    next: Option<(oneshot::Receiver<Span>, usize)>,
-    returned_bytes: usize,
-    used_at: Monotonic,
-}
-
-impl Stream {
-    fn memory_bytes(&self) -> usize {
-        self.span.bytes() + self.next.as_ref().map_or(0, |(_, bytes)| *bytes)
-    }
-}
-
-/// A download that a stream expects.
-struct ReadAhead {
-    request: ArchiveRequest,
-    sender: oneshot::Sender<Span>,
-}
 
 /// A record that could not be read.
 struct FailedRead {
@@ -72,20 +45,19 @@ pub(crate) struct Reader<'a> {
     buckets: &'a Buckets<'a>,
     index: Index,
     turns: Semaphore,
-    streams: RefCell<BTreeMap<(PartitionId, RecoveryEpoch, Offset), Stream>>,
+    cache: RefCell<Cache>,
     failed_reads: RefCell<BTreeMap<PartitionId, FailedRead>>,
 }
 
 impl<'a> Reader<'a> {
     pub(crate) fn new(node: &'a LocalNode, buckets: &'a Buckets<'a>) -> Reader<'a> {
-        let (streams, failed_reads) = Default::default();
         Reader {
             node,
             buckets,
             index: Index::new(&node.options),
             turns: Semaphore::new(READS_MAX),
-            streams,
-            failed_reads,
+            cache: Cache::new(node.options.chunk_bytes).into(),
+            failed_reads: RefCell::default(),
         }
     }
 
@@ -112,8 +84,7 @@ impl<'a> Reader<'a> {
     async fn probe_failed_reads(&self) {
         loop {
             self.node.sleep(PROBE_INTERVAL).await;
-            let now = self.node.now();
-            self.streams.borrow_mut().retain(|_, stream| now.since(stream.used_at) < STREAM_TIMEOUT);
+            self.cache.borrow_mut().expire(self.node.now());
             let probes =
                 Vec::from_iter(self.failed_reads.borrow().iter().map(|(id, read)| (*id, read.offset)));
             stream::iter(probes)
@@ -144,18 +115,14 @@ impl<'a> Reader<'a> {
         let mut position = request.offsets.start;
         let attempt = async {
             let turn = self.turns.acquire().await;
-            self.read(&request, &mut position).await.map(|outcome| (outcome, turn))
+            self.read(&request, &mut position).await.map(|page| (page, turn))
         };
         let outcome = self.node.with_timeout(REQUEST_TIMEOUT, attempt).await;
         match outcome.unwrap_or_else(|| Err("the bucket is too slow for the reads of this node".into())) {
-            Ok(((page, read_ahead), _turn)) => {
+            Ok((page, _turn)) => {
+                let end = page.offsets.end;
                 read.respond(Ok(page));
-                // After a failure, the stream's next read downloads the frames itself, and reports the error.
-                if let Some(ReadAhead { request, sender }) = read_ahead
-                    && let Ok(span) = self.download(&request, request.offsets.start).await
-                {
-                    drop(sender.send(span));
-                }
+                self.read_ahead(&request, end).await;
             }
             Err(failure) => {
                 let failed = FailedRead { offset: position, failure: failure.clone(), is_confirmed: false };
@@ -170,80 +137,43 @@ impl<'a> Reader<'a> {
     }
 
     /// Returns the page for a request. `position` follows the offset that is being read.
-    async fn read(
-        &self,
-        request: &ArchiveRequest,
-        position: &mut Offset,
-    ) -> Result<(ArchivedPage, Option<ReadAhead>), Failure> {
+    async fn read(&self, request: &ArchiveRequest, position: &mut Offset) -> Result<ArchivedPage, Failure> {
         if matches!(request.from, Start::Time(_) | Start::RecordTime { .. }) {
             *position = self.index.skip_older(&*self.buckets.get().await?, request).await?;
         }
         let from = *position;
         if from >= request.offsets.end {
-            return Ok((
-                ArchivedPage { offsets: Offsets::new(request.offsets.end, 0), entries: Vec::new() },
-                None,
-            ));
+            return Ok(ArchivedPage { offsets: Offsets::new(request.offsets.end, 0), entries: Vec::new() });
         }
-        let key = |offset| (request.partition, request.epochs.current(), offset);
-        let stream = self.streams.borrow_mut().remove(&key(from));
-        let Stream { mut span, mut next, returned_bytes, .. } = stream.unwrap_or(Stream {
-            span: Span::default(),
-            next: None,
-            returned_bytes: 0,
-            used_at: self.node.now(),
-        });
-        if span.frames.is_empty() {
-            let ahead = match next.take() {
-                Some((receiver, _)) => receiver.await.ok(),
-                None => None,
-            };
-            span = match ahead {
-                Some(span) => span,
-                None => self.download(request, from).await?,
-            };
-        }
+        let mut span = match self.cached(request, from).await {
+            Some(span) => span,
+            None => self.download(request, from).await?,
+        };
         let page = span.take_page(request, from)?;
         let page_bytes = page.entries.iter().map(|entries| entries.len()).sum();
         count(&self.node.traffic.read_bytes, page_bytes);
-        // The last entry of a request may have later records, with which the span would not continue.
-        if page.offsets.end >= request.offsets.end {
-            return Ok((page, None));
-        }
-        let mut stream =
-            Stream { span, next, returned_bytes: returned_bytes + page_bytes, used_at: self.node.now() };
-        let read_ahead = self.plan_ahead(&mut stream, request);
-        let mut streams = self.streams.borrow_mut();
-        if streams.len() < STREAMS_MAX {
-            streams.insert(key(page.offsets.end), stream);
-        }
-        Ok((page, read_ahead))
+        self.cache.borrow_mut().on_returned(request, span.end, (page.offsets, page_bytes), self.node.now());
+        Ok(page)
     }
 
-    /// Makes a stream fit into the memory that the others leave, and lets it read ahead if there is room for that.
-    fn plan_ahead(&self, stream: &mut Stream, request: &ArchiveRequest) -> Option<ReadAhead> {
-        let chunk_bytes = self.node.options.chunk_bytes;
-        let used_bytes =
-            self.streams.borrow().values().map(Stream::memory_bytes).sum::<usize>() + stream.memory_bytes();
-        let Some(free_bytes) = (STREAM_CHUNKS_MAX * chunk_bytes).checked_sub(used_bytes) else {
-            (stream.span, stream.next) = (Span::default(), None);
-            return None;
-        };
-        // A chunk exceeds its nominal size by up to one entry. Half of the memory stays free for the streams' own
-        // frames.
-        let bytes_max = (stream.returned_bytes / 2).min(chunk_bytes + chunk_bytes / 4);
-        let is_worthwhile = stream.next.is_none()
-            && stream.span.end < request.offsets.end
-            && bytes_max >= request.bytes_max.min(chunk_bytes);
-        (is_worthwhile && free_bytes >= bytes_max + STREAM_CHUNKS_MAX / 2 * chunk_bytes).then(|| {
-            let (sender, receiver) = oneshot::channel();
-            stream.next = Some((receiver, bytes_max));
-            let offsets = Offsets { start: stream.span.end, ..request.offsets };
-            ReadAhead {
-                request: ArchiveRequest { offsets, from: Start::First, bytes_max, ..request.clone() },
-                sender,
-            }
-        })
+    /// Returns the frames from the offset `from` on, if another read has downloaded them or is doing so.
+    async fn cached(&self, request: &ArchiveRequest, from: Offset) -> Option<Span> {
+        let (end, span) = self.cache.borrow().find(request, from)?;
+        let mut span = span.await.inspect_err(|_| self.cache.borrow_mut().remove(request, end)).ok()?;
+        span.frames.retain(|(_, end)| *end > from);
+        Some(span)
+    }
+
+    /// Downloads the next frames after a page that ended at `end`, if the cache allows it. The read that needs them
+    /// repeats a failed download, and reports the error.
+    async fn read_ahead(&self, request: &ArchiveRequest, end: Offset) -> Option<()> {
+        let (from, bytes_max) = self.cache.borrow().plan_ahead(request, end)?;
+        // A request may end before the archived records do. A chunk that reaches past them has committed records too.
+        let offsets = Offsets { start: from, end: Offset(u64::MAX) };
+        let request = ArchiveRequest { offsets, from: Start::First, bytes_max, ..request.clone() };
+        let chunk = self.index.cached(&request, from).pop()?;
+        let bucket = self.buckets.get().await.ok()?;
+        self.download_from(&bucket, chunk, &request, from, Purpose::ReadAhead).await.ok().map(drop)
     }
 
     /// Downloads the frames that a request needs from the offset `from` on, from any chunk that is intact.
@@ -255,7 +185,7 @@ impl<'a> Reader<'a> {
         loop {
             // The longest chunk is the one that was uploaded last, and so most likely the one that was verified.
             while let Some(chunk) = chunks.pop() {
-                match self.download_from(&bucket, chunk, request, from).await {
+                match self.download_from(&bucket, chunk, request, from, Purpose::Read).await {
                     Ok(span) => return Ok(span),
                     Err(reason) => failure = failure.or(Some(reason)),
                 }
@@ -275,6 +205,7 @@ impl<'a> Reader<'a> {
         chunk: Chunk,
         request: &ArchiveRequest,
         from: Offset,
+        purpose: Purpose,
     ) -> Result<Span, Failure> {
         let table = self.index.table(bucket, request.partition, chunk).await?;
         let first =
@@ -289,6 +220,12 @@ impl<'a> Reader<'a> {
         let Some((first, last)) = frames.first().zip(frames.last()) else {
             return Ok(Span { end: chunk.end, ..Span::default() });
         };
+        let offsets = Offsets { start: from.max(first.offsets.start), end: last.offsets.end };
+        let bytes = frames.iter().map(|frame| frame.content_len).sum();
+        let Some(sender) = self.cache.borrow_mut().begin(request, (offsets, bytes), purpose, self.node.now())
+        else {
+            return Ok(Span::default());
+        };
         let path = chunk_path(request.partition, &chunk);
         let mut stored = bucket.download(&path, first.stored.start..last.stored.end).await?;
         let decoded = frames.iter().map(|frame| {
@@ -297,6 +234,8 @@ impl<'a> Reader<'a> {
         });
         let frames =
             decoded.collect::<Option<_>>().ok_or_else(|| bucket.object_failure(&path, "is corrupt"))?;
-        Ok(Span { frames, end: last.offsets.end })
+        let span = Span { frames, end: last.offsets.end };
+        drop(sender.send(span.clone()));
+        Ok(span)
     }
 }

@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use tidelog_node::internal::engine::{ArchiveRequest, ArchivedPage};
 use tidelog_types::{Offset, Offsets, RecordHeader};
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct Span {
     /// The remaining entries of each frame, with the offset after them.
     pub(super) frames: VecDeque<(Bytes, Offset)>,
@@ -22,10 +22,6 @@ fn first_header(entries: &[u8]) -> Result<RecordHeader, Failure> {
 }
 
 impl Span {
-    pub(super) fn bytes(&self) -> usize {
-        self.frames.iter().map(|(entries, _)| entries.len()).sum()
-    }
-
     /// Removes and returns the first entries that `request` needs at or after `from`.
     pub(super) fn take_page(
         &mut self,
