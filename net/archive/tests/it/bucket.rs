@@ -10,13 +10,10 @@ use rand_xoshiro::rand_core::{Rng, SeedableRng};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use tidelog::Cluster;
-use tidelog_types::Monotonic;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Fault {
     None,
-    /// One message in eight is lost. A put whose request is lost may take effect later.
-    Flaky,
     Down,
     /// Each message takes this many milliseconds.
     Slow(u64),
@@ -32,10 +29,6 @@ pub(crate) enum Fault {
 pub(crate) struct State {
     pub(crate) fault: Fault,
     random: Xoshiro256PlusPlus,
-    /// The puts whose requests were lost.
-    late_puts: Vec<(Path, PutPayload, PutOptions)>,
-    /// The objects that the nodes have deleted, each with the time of its deletion.
-    pub(crate) deletions: Vec<(Path, Monotonic)>,
 }
 
 #[derive(Clone, Debug)]
@@ -58,7 +51,7 @@ fn failure(reason: &'static str) -> Error {
 impl FaultyBucket {
     pub(crate) fn new(cluster: Cluster, seed: u64) -> FaultyBucket {
         let random = Xoshiro256PlusPlus::seed_from_u64(seed);
-        let state = State { fault: Fault::None, random, late_puts: Vec::new(), deletions: Vec::new() };
+        let state = State { fault: Fault::None, random };
         FaultyBucket { objects: Arc::default(), cluster, state: Arc::new(state.into()) }
     }
 
@@ -72,23 +65,16 @@ impl FaultyBucket {
         objects.into_iter().map(|object| object.location).filter(|path| end_of(path).is_some()).collect()
     }
 
-    pub(crate) fn apply_late_puts(&self) {
-        for (path, bytes, options) in std::mem::take(&mut self.state().late_puts) {
-            drop(immediately(self.objects.put_opts(&path, bytes, options)));
-        }
-    }
-
     /// Lets a request or a response travel.
     async fn travel(&self) -> Result<()> {
         let (fault, random) = {
             let mut state = self.state();
             (state.fault, state.random.next_u64())
         };
-        let ms = if let Fault::Slow(ms) = fault { ms } else { 1 + (random >> 8) % 5 };
+        let ms = if let Fault::Slow(ms) = fault { ms } else { 1 + random % 5 };
         self.cluster.backend().clock().sleep(Duration::from_millis(ms)).await;
         match fault {
             Fault::Down => Err(failure("connection refused")),
-            Fault::Flaky if random % 8 == 0 => Err(failure("no response")),
             Fault::Denied => {
                 Err(Error::PermissionDenied { path: String::new(), source: "InvalidAccessKeyId".into() })
             }
@@ -117,13 +103,7 @@ impl std::fmt::Display for FaultyBucket {
 #[async_trait::async_trait]
 impl ObjectStore for FaultyBucket {
     async fn put_opts(&self, path: &Path, mut bytes: PutPayload, options: PutOptions) -> Result<PutResult> {
-        if let Err(error) = self.travel().await {
-            let mut state = self.state();
-            if state.fault == Fault::Flaky {
-                state.late_puts.push((path.clone(), bytes, options));
-            }
-            return Err(error);
-        }
+        self.travel().await?;
         let fault = self.state().fault;
         let mut objects = Arc::clone(&self.objects);
         match fault {
@@ -146,8 +126,6 @@ impl ObjectStore for FaultyBucket {
     fn delete_stream(&self, paths: BoxStream<'static, Result<Path>>) -> BoxStream<'static, Result<Path>> {
         let (bucket, delete) = (self.clone(), async |bucket: FaultyBucket, path: Path| {
             bucket.travel().await?;
-            let now = bucket.cluster.backend().clock().now();
-            bucket.state().deletions.push((path.clone(), now));
             bucket.objects.delete(&path).await?;
             bucket.travel().await.map(|()| path)
         });

@@ -18,7 +18,7 @@ use tidelog_archive::Options;
 use tidelog_archive::store::Store;
 use tidelog_protocol::{Batch, Description, Record};
 use tidelog_testing::TestCluster;
-use tidelog_types::{AppendOptions, Monotonic};
+use tidelog_types::AppendOptions;
 
 pub(crate) const SECOND: Duration = Duration::from_secs(1);
 pub(crate) const LOG: &str = "events";
@@ -105,10 +105,6 @@ impl Harness {
         self.start(node);
     }
 
-    pub(crate) fn now(&self) -> Monotonic {
-        self.cluster.backend().clock().now()
-    }
-
     pub(crate) fn wait(&mut self, seconds: u32) {
         self.nodes.run_for(seconds * SECOND);
     }
@@ -118,7 +114,7 @@ impl Harness {
     }
 
     /// Appends one batch. It is conditional, so an attempt with an unknown outcome stores the right payloads or none.
-    pub(crate) fn try_append(&mut self, count: u64) -> Result<(), Error> {
+    fn try_append(&mut self, count: u64) -> Result<(), Error> {
         let batch = Batch::from_iter((self.end..self.end + count).map(payload));
         let options = AppendOptions::new().expect(Offset(self.end));
         match self.nodes.run(self.log.within(2 * SECOND).append_with(options, batch)) {

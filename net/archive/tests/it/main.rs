@@ -6,4 +6,3 @@ mod faults;
 mod harness;
 mod reads;
 mod retention;
-mod seeds;

@@ -4,16 +4,15 @@
 //! are killed at random. A fourth machine is an application that stores checkpoints in metadata keys. After the faults,
 //! some of the backups are [restored](restore) into a new cluster. The [`BackupChecker`] judges the results.
 
-mod bucket;
 mod restore;
 mod tool_process;
 
+use crate::bucket::{self, Bucket, immediately};
 use crate::checkers::backups::{BackupChecker, FINISHES, LISTED_IS_INTACT, checkpoint_key, holds};
 use crate::checkers::{CheckResult, Violation, ensure, violated};
 use crate::switches::Switches;
 use crate::testbed::Testbed;
 use crate::time::MILLISECOND;
-use bucket::{Bucket, immediately};
 use std::collections::BTreeMap;
 use std::pin::pin;
 use std::time::Duration;

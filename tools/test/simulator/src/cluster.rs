@@ -4,11 +4,12 @@
 
 use crate::checkers::{CheckResult, Checkers};
 use crate::embedded_app::{AppCounters, EmbeddedApp};
-use crate::kafka::{Gateways, is_kafka_log};
+use crate::kafka::is_kafka_log;
 use crate::node::{Node, Process, ProcessExit};
 use crate::node_configs::NodeConfigs;
 use crate::open_prediction::{OpenPrediction, unreported_snapshot};
 use crate::profile::{PORT, Profile};
+use crate::services::Services;
 use crate::shared_io::SharedIo;
 use crate::tap::TapIo;
 use crate::undecided::undecidable_entry;
@@ -41,8 +42,7 @@ pub(crate) struct Cluster {
     pub(crate) apps: BTreeMap<u64, EmbeddedApp>,
     /// The accumulated counters of the applications that have ended.
     past_app_counters: AppCounters,
-    /// The Kafka gateways of the running processes, if the run has the Kafka workload.
-    pub(crate) gateways: Option<Gateways>,
+    pub(crate) services: Services,
 }
 
 impl Cluster {
@@ -66,7 +66,7 @@ impl Cluster {
             node_configs,
             apps: BTreeMap::new(),
             past_app_counters: AppCounters::default(),
-            gateways: None,
+            services: Services::default(),
         }
     }
 
@@ -118,7 +118,7 @@ impl Cluster {
             identity.map_or(0, |identity| identity.wal_epoch.into()),
             dry_run,
         );
-        let has_handles = self.profile.embedded || self.gateways.is_some();
+        let has_handles = self.profile.embedded || !self.services.is_empty();
         let mut channels = command_channels(node.shards, has_handles, &options, &io).into_iter();
         let (sender, commands) = channels
             .next()
@@ -162,8 +162,8 @@ impl Cluster {
             other_senders.push(sender);
         }
         let handles = sender.map(|sender| sender.handles_with(other_senders));
-        if let Some((gateways, handles)) = self.gateways.as_mut().zip(handles.as_ref()) {
-            gateways.start(&options, handles, &shared_io);
+        if let Some(handles) = &handles {
+            self.services.start(&self.world, &options, handles, &shared_io);
         }
         let app = handles.filter(|_| self.profile.embedded).map(|handles| {
             let random = Random::new(self.world.trace_hash() ^ id ^ (boots << 32));
@@ -231,11 +231,10 @@ impl Cluster {
         app.tick(process, may_send, may_set_cursors && self.profile.disk_bytes.is_none(), checkers)
     }
 
-    /// Runs the Kafka gateway of node `id`, if it has one. Called after the node's own tick.
-    pub(crate) fn tick_gateway(&mut self, id: u64) {
-        let process = self.nodes.get(&id).and_then(|node| node.process.as_ref());
-        if let Some((gateways, process)) = self.gateways.as_mut().zip(process) {
-            gateways.tick(id, process);
+    /// Runs the services of node `id`. Called after the node's own tick.
+    pub(crate) fn tick_services(&mut self, id: u64) {
+        if let Some(process) = self.nodes.get(&id).and_then(|node| node.process.as_ref()) {
+            self.services.tick(&self.world, id, process);
         }
     }
 
@@ -256,7 +255,7 @@ impl Cluster {
     /// Removes a process that exited or crashed, and saves the counters of its application.
     pub(crate) fn reap_process(&mut self, id: u64) {
         self.nodes.drop_process(id);
-        self.gateways.iter_mut().for_each(|gateways| gateways.stop(id));
+        self.services.stop(id);
         if let Some(app) = self.apps.remove(&id) {
             self.past_app_counters += app.counters();
         }

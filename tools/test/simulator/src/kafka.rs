@@ -110,6 +110,11 @@ impl TopicPlan {
         if profile.disk_bytes.is_some() || random.below(3) == 0 {
             settings.push(("retention.bytes", random.between((2 << 10, 32 << 10)).to_string()));
         }
+        if profile.is_tiered {
+            let limit = if random.coin() { "local.retention.bytes" } else { "local.retention.ms" };
+            settings
+                .extend([("remote.storage.enable", "true".into()), (limit, random.below(2_000).to_string())]);
+        }
         let partitions = random.between((1, 2)) as i32;
         TopicPlan { name: PLAIN_TOPIC, partitions, settings, tombstone_retention_ms: None }
     }
@@ -220,7 +225,7 @@ impl KafkaClients {
             KafkaClients { io, host, tasks, activity: Activity::None, groups, producer_ids: PRODUCER_IDS };
         clients.start_load();
         world.wake(KAFKA_HOST);
-        testbed.cluster.gateways = Some(Gateways::new(network, random));
+        testbed.cluster.services.gateways = Some(Gateways::new(network, random));
         testbed.kafka = Some(clients);
     }
 

@@ -13,7 +13,9 @@
 //!
 //! `tools/test/simulator/README.md` describes the faults and the checkers.
 
+mod archives;
 mod backups;
+mod bucket;
 mod campaign;
 mod certificate;
 mod checkers;
@@ -46,6 +48,7 @@ mod run;
 mod scenario;
 mod schedule;
 mod scheduled_event;
+mod services;
 mod shared_io;
 mod state_machine;
 mod switches;

@@ -1,4 +1,4 @@
-//! A simulated operator, who adds, replaces, upgrades and recovers nodes while the faults strike.
+//! A simulated operator, who adds, replaces, upgrades and recovers nodes and sets up tiering while the faults strike.
 //!
 //! The operator follows the pages in `docs/operations`, and uses the production [`Admin`] client and recovery planner
 //! on a machine of its own. Each *procedure* is a type in a submodule, whose `run` is an async function. Like a fault,
@@ -13,6 +13,7 @@ mod disk_loss;
 mod recovery;
 mod rollback;
 mod survivors;
+pub(crate) mod tiering;
 mod upgrade;
 
 pub(crate) use admission::Admission;
@@ -81,18 +82,28 @@ impl Operator {
     }
 
     /// Returns the seconds by which a run's faults are extended. A recovery begins only after ten election timeouts
-    /// without a leader, during which the cluster costs little to simulate.
+    /// without a leader, during which the cluster costs little to simulate. The first uploads begin after about two
+    /// seconds.
     pub(crate) fn extra_seconds(profile: &Profile, switches: &Switches) -> u64 {
         let loses_majority = Loss::Majority.is_on(profile, switches);
-        if loses_majority { (profile.election_timeout_max() * 10).as_secs() + 1 } else { 0 }
+        let recovery_seconds =
+            if loses_majority { (profile.election_timeout_max() * 10).as_secs() + 1 } else { 0 };
+        recovery_seconds + 3 * u64::from(profile.is_tiered)
     }
 
     /// Returns the names in reports of the events that the procedures count.
     pub(crate) fn names() -> impl Iterator<Item = &'static str> {
-        [&admission::EVENTS[..], &disk_loss::EVENTS, &recovery::EVENTS, &rollback::EVENTS, &upgrade::EVENTS]
-            .into_iter()
-            .flatten()
-            .copied()
+        [
+            &admission::EVENTS[..],
+            &disk_loss::EVENTS,
+            &recovery::EVENTS,
+            &rollback::EVENTS,
+            &tiering::EVENTS,
+            &upgrade::EVENTS,
+        ]
+        .into_iter()
+        .flatten()
+        .copied()
     }
 
     /// Begins the procedures that the seed's switches turn on. The members change in one procedure at a time, as the
@@ -104,7 +115,12 @@ impl Operator {
             Loss::ALL.into_iter().filter_map(|loss| DiskLoss::draw(loss, &testbed.profile, switches)),
         );
         let later_losses = losses.split_off(random.below(losses.len() as u64 + 1) as usize);
-        let delay = Duration::from_millis(random.between(BEGIN_AFTER_MS));
+        let mut delay = Duration::from_millis(random.between(BEGIN_AFTER_MS));
+        if testbed.profile.is_tiered {
+            let random = switches.random("local-retention");
+            self.begin(testbed, async |console| tiering::operate(console, random).await);
+            delay += Duration::from_secs(3);
+        }
         self.begin(testbed, async move |console| {
             console.wait_for_bootstrap(delay).await;
             for loss in losses {

@@ -190,6 +190,8 @@ pub(crate) struct Profile {
     pub(crate) zones: u64,
     /// Whether the nodes authenticate each other with certificates, and therefore maintain a peer allowlist.
     pub(crate) certificates: bool,
+    /// Whether the nodes run archives, and logs move their old records to a bucket.
+    pub(crate) is_tiered: bool,
     /// Whether leadership is transferred without a fault, both on client request and to balance leaders over the nodes.
     pub(crate) leader_transfers: bool,
     /// Whether one of three or more nodes becomes a hostile (Byzantine) member, which sends false messages, at the end
@@ -299,6 +301,7 @@ impl Profile {
             hosts: 0,
             zones: 0,
             certificates: false,
+            is_tiered: false,
             leader_transfers: false,
             lease_drift_ppm: None,
             extreme_drift_ppm: None,

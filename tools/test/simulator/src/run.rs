@@ -27,6 +27,7 @@ mod stalls;
 mod unknown_effect;
 
 use crate::SimOptions;
+use crate::archives::{self, Archives};
 use crate::backups::Backups;
 use crate::checkers::{CheckResult, Violation};
 use crate::faults::basic::{self, Targets};
@@ -100,6 +101,7 @@ pub(crate) fn run_seed(options: &SimOptions) -> SeedReport {
     run.gray.enable(&switches);
     run.marked = MarkedFaults::draw(&switches);
     KafkaClients::add_to(&mut run.testbed, &switches);
+    Archives::add_to(&mut run.testbed, switches.random(archives::SWITCH));
     run.switches = switches;
     let failure = match panics::catch(|| run_all_phases(&mut run, seconds)) {
         Ok(Ok(())) => None,
@@ -156,6 +158,7 @@ fn check_liveness(run: &mut Run) -> CheckResult {
     addresses::wait_for_registrations(run)?;
     fault_free::wait_for_progress(run)?;
     fault_free::wait_for_catch_up(run)?;
+    operator::verify_archive(run)?;
     kafka::check_progress(run)?;
     fault_free::wait_for_repairs(run)?;
     fault_free::wait_for_states(run)?;

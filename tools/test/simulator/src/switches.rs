@@ -85,6 +85,7 @@ pub(crate) const NAMES: &[&str] = &[
     "stop-while-hung",
     "tails",
     "tear-all",
+    "tiering",
     "transfers",
     "trial-busy-network",
     "trial-commit-notices",

@@ -19,6 +19,7 @@ mod slowdowns;
 pub(crate) use impostors::Impostor;
 pub(crate) use restart_policy::RestartPolicy;
 
+use crate::archives::Archives;
 use crate::checkers::{CheckResult, Checkers, MapChecker, ensure, violated};
 use crate::cluster::Cluster;
 use crate::corruption::FaultAtlas;
@@ -236,8 +237,9 @@ impl Testbed {
         if self.checkers.checks_client_responses() {
             app_result?;
         }
+        Archives::check(self, id)?;
         if exit.is_none() {
-            self.cluster.tick_gateway(id);
+            self.cluster.tick_services(id);
         }
         exit.map_or(Ok(()), |exit| self.on_process_exit(id, exit))
     }

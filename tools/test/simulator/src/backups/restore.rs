@@ -6,9 +6,10 @@
 //!
 //! The model of a committed log does not know imports, so the usual checkers observe each new node only in isolation.
 
-use super::bucket::Bucket;
 use super::tool_process::ToolProcess;
 use super::{Backups, NoProgress, limit_snapshots};
+use crate::archives::{self, Archives};
+use crate::bucket::Bucket;
 use crate::checkers::backups::restored::{RestorePoint, RestoredLog, RestoredPartition};
 use crate::checkers::backups::{CHECKPOINT_PREFIX, FINISHES, LISTED_IS_INTACT};
 use crate::checkers::{CheckResult, Violation, ensure, violated};
@@ -33,6 +34,8 @@ const NODE_FAULT: &str = "restores: a node fails";
 const WITH_STATE: &str = "restores: a state";
 const COMPACTED: &str = "restores: a compacted partition";
 const TRIMMED: &str = "restores: a trimmed partition";
+const ARCHIVED: &str = "restores: a partition with archived records";
+const ARCHIVED_MEANWHILE: &str = "restores: records are archived during the restore";
 /// The names of the events of restores in reports.
 pub(super) const EVENT_NAMES: [&str; 9] =
     [WHOLE, SINGLE_LOG, POINT_IN_TIME, REJECTED, RESUMED, NODE_FAULT, WITH_STATE, COMPACTED, TRIMMED];
@@ -159,10 +162,44 @@ impl Target {
         let mut testbed = Testbed::new(world, profile, restart_policy, Random::new(random.bits()));
         testbed.checkers.check_nodes_in_isolation();
         limit_snapshots(&testbed);
+        if testbed.profile.is_tiered {
+            Archives::add_to(&mut testbed, Random::new(random.bits()));
+        }
         for node in testbed.profile.nodes.clone() {
             testbed.boot(node)?;
         }
-        Ok(Target { testbed, events: Vec::new() })
+        let mut target = Target { testbed, events: Vec::new() };
+        if target.testbed.profile.is_tiered {
+            target.set_bucket()?;
+        }
+        Ok(target)
+    }
+
+    fn set_bucket(&mut self) -> CheckResult {
+        let mut process = ToolProcess::boot(CLIENT_ID, &self.testbed.world, &self.testbed.profile);
+        let cluster = process.client().cluster();
+        process.start(async move { while cluster.set_archive(Some(archives::URL)).await.is_err() {} });
+        let deadline = self.testbed.now() + STEP_MAX_NS;
+        while self.run_until_client_tick(deadline)? {
+            if process.tick().is_some() {
+                return Ok(());
+            }
+        }
+        violated(FINISHES, "the bucket cannot be set")
+    }
+
+    /// Lets the archives catch up with a restore, which is much faster than their timers.
+    fn pause_if_tiered(&mut self) -> CheckResult {
+        if !self.testbed.profile.is_tiered {
+            return Ok(());
+        }
+        let deadline = self.testbed.now() + self.testbed.random.below(3 * SECOND);
+        while self.run_until_client_tick(deadline)? {}
+        let processes = self.testbed.cluster.nodes.values().filter_map(|node| node.process.as_ref());
+        let mut states = processes.flat_map(Process::data_replicas).map(|(_, replica)| replica.state());
+        let is_archived = states.any(|state| state.is_restoring() && state.archived().is_some());
+        self.events.extend(is_archived.then_some(ARCHIVED_MEANWHILE));
+        Ok(())
     }
 
     /// Runs a restore until it succeeds. Returns `None` if its point in time is rejected.
@@ -189,6 +226,8 @@ impl Target {
             match result {
                 Some(Ok(outcome)) => {
                     self.testbed.world.clear_faults();
+                    Archives::end_faults(&self.testbed);
+                    self.pause_if_tiered()?;
                     return Ok(Some(outcome));
                 }
                 Some(Err(error @ Error::Corrupt { .. })) => {
@@ -207,6 +246,7 @@ impl Target {
                 format!("{options:?} fails without faults: {result:?}")
             })?;
             faults_left = faults_left.saturating_sub(1);
+            self.pause_if_tiered()?;
             self.check_incomplete_partition()?;
             self.events.push(RESUMED);
         }
@@ -328,6 +368,7 @@ impl Target {
         }
         for partition in logs.iter().flat_map(|log| &log.partitions) {
             self.events.extend((!partition.states.is_empty()).then_some(WITH_STATE));
+            self.events.extend(partition.description.archived.map(|_| ARCHIVED));
             self.events.extend(partition.is_compacted.then_some(COMPACTED));
             self.events.extend((partition.description.bounds.start.0 > 0).then_some(TRIMMED));
         }

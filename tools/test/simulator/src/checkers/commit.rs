@@ -8,7 +8,7 @@ mod abandoned;
 
 use super::compaction::{Set, covered_offsets, is_superseded};
 use super::content::{CommittedEntry, Contents, EntryContent};
-use super::ledger::{INITIAL_STATE, Ledger, LedgerState, appends};
+use super::ledger::{INITIAL_STATE, Ledger, LedgerState, appends, local_start_of};
 use super::violation::{CheckResult, ensure, violated};
 use crate::members::{Member, Members};
 use crate::payload::AppendId;
@@ -311,6 +311,13 @@ impl Commits {
     /// Whether the log was sealed at `end`.
     pub(crate) fn is_sealed_at(&self, partition: u64, end: u64) -> bool {
         self.has_evidence(partition, |(kind, entry_end, _)| (kind, entry_end) == (kind::SEAL, end))
+    }
+
+    /// Whether the record at `offset` was moved to the bucket.
+    pub(super) fn was_archived(&self, partition: u64, offset: u64) -> bool {
+        self.has_evidence(partition, |(kind, _, words)| {
+            kind == kind::LOG_START && local_start_of(words) > Some(offset)
+        })
     }
 
     /// Whether the records below `first` were removed for all replicas.

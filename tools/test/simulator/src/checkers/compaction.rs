@@ -57,7 +57,7 @@ pub(crate) struct Set {
 impl Set {
     /// Decodes the header extension of a log start.
     pub(super) fn of_log_start([_, _, first, last, end, bytes, _]: [u64; 7]) -> Option<Set> {
-        (last > 0).then_some(Set { first, last, end, bytes })
+        (first > 0).then_some(Set { first, last, end, bytes })
     }
 
     fn entries(self, log: &[CommittedEntry]) -> impl Iterator<Item = &CommittedEntry> {

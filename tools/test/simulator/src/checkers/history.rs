@@ -501,6 +501,10 @@ impl HistoryChecker {
             commits.check_exposed(*partition, last.index, last.generation, &context)?;
         }
         for record in &records {
+            // The bucket has only the entries with records. The offsets are checked for gaps below.
+            if record.index > next_index && commits.was_archived(*partition, record.offset) {
+                next_index = record.index;
+            }
             let committed_entry = commits.get(*partition, record.index);
             let is_committed = record.index == next_index
                 && committed_entry

@@ -1,5 +1,5 @@
 //! A reference model of a partition's state as its committed entries define it, and the rules that each new entry must
-//! obey (invariants 40 to 46, and 55).
+//! obey (invariants 40 to 46, 55 and 70).
 //!
 //! The model is written from `docs/internals/formats/record.md` and shares no code with the product. Clients announce
 //! their trims and seals here before they send them, so that an entry which no client requested is detected.
@@ -27,6 +27,8 @@ pub(crate) struct LedgerState {
     pub(crate) start: u64,
     /// The entries that hold the first records, if the log is compacted.
     pub(crate) set: Option<Set>,
+    /// The offset after the archived records, if there are any.
+    pub(crate) local_start: Option<u64>,
     /// The fencing token of the most recent writer acquisition.
     pub(crate) writer: Option<u64>,
     /// The end offset of the log, if it is sealed.
@@ -51,6 +53,7 @@ pub(super) struct LedgerCursor {
 pub(super) static INITIAL_STATE: LedgerState = LedgerState {
     start: 0,
     set: None,
+    local_start: None,
     writer: None,
     sealed: None,
     deleted: false,
@@ -76,6 +79,7 @@ impl LedgerState {
             == (self.start, self.writer, self.sealed, self.deleted)
             && state.carried().map(|set| (set.first.0, set.last.0, set.end.0))
                 == self.set.map(|set| (set.first, set.last, set.end))
+            && state.archived().map(|archived| archived.end.0) == self.local_start
             && state.settings_version().map(|version| (version, state.settings().to_words())) == self.settings
             && BTreeMap::from_iter(cursors).into_iter().eq(self.active_cursors(now))
     }
@@ -111,6 +115,11 @@ pub(crate) fn appends(records: &[UserRecord]) -> impl Iterator<Item = AppendId> 
         .filter_map(|record| record.label)
         .filter(|label| label.part == 0 && !PRODUCER_IDS.contains(&label.append_id.client))
         .map(|label| label.append_id)
+}
+
+/// Returns the local start in the header extension of a log start, if it has one.
+pub(super) fn local_start_of([_, _, first_carried, local_start, ..]: [u64; 7]) -> Option<u64> {
+    (first_carried == 0 && local_start > 0).then_some(local_start)
 }
 
 /// Returns whether each append has all its records in `records`, in order.
@@ -241,8 +250,17 @@ impl Ledger {
                 self.check_set(preceding, entry, &context)?;
                 self.check_log_start(partition, preceding, entry, &context)?;
                 (state.start, state.set) = (state.start.max(b), Set::of_log_start(entry.extension));
+                let local_start = local_start_of(entry.extension).filter(|offset| *offset > state.start);
+                let is_retained = Some(local_start.unwrap_or(state.start)) >= state.local_start;
+                ensure(70, is_retained && local_start <= Some(end), || {
+                    format!("{} has the local start {local_start:?}, after {state:?}", context())
+                })?;
+                state.local_start = local_start;
+                // The entries of a cycle may also be released together with archived records.
                 self.open_cycle.take_if(|open| {
-                    open.end <= state.start || state.set.is_some_and(|set| set.last >= open.first)
+                    open.end <= state.start
+                        || local_start.is_some() && open.first < a
+                        || state.set.is_some_and(|set| set.last >= open.first)
                 });
             }
             kind::ACQUIRE_WRITER => {
@@ -395,7 +413,9 @@ impl Ledger {
         let is_within_log = offset <= entry.offset && index <= preceding.len() as u64 + 1;
         let first_uncarried =
             Set::of_log_start(entry.extension).map_or(offset.max(state.start), |set| set.end);
-        ensure(42, is_within_log && released_end_offset <= first_uncarried, || {
+        let first_local =
+            local_start_of(entry.extension).map_or(first_uncarried, |end| end.max(first_uncarried));
+        ensure(42, is_within_log && released_end_offset <= first_local, || {
             format!(
                 "{} starts the log at offset {offset}, and releases the records below {released_end_offset}",
                 context()

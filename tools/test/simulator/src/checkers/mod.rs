@@ -9,6 +9,7 @@
 
 mod allowed_losses;
 mod allowlists;
+mod archive;
 pub(crate) mod backups;
 mod batch_location;
 mod catalog;
@@ -76,6 +77,7 @@ use crate::state_machine::{StateMachineStep, StateMachineStepKind};
 use crate::wal_reader::{self, Item, NodeShard, Segment};
 use allowed_losses::AllowedLosses;
 pub(crate) use allowlists::check_allowlist;
+pub(crate) use archive::ArchiveChecker;
 pub(crate) use batch_location::BatchLocation;
 use catalog::CatalogChecker;
 pub(crate) use catalog::is_created;

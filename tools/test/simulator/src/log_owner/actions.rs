@@ -5,6 +5,7 @@
 
 use super::{LOG_NAMES, OwnerEvent, OwnerState, reader, writer};
 use crate::checkers::ensure;
+use crate::operator::tiering::draw_local_retention;
 use crate::wal_reader::kind;
 use std::time::Duration;
 use tidelog_metadata::Command;
@@ -83,6 +84,9 @@ async fn create(owner: &OwnerState, name: &'static str) {
     if owner.profile.disk_bytes.is_some() || owner.one_in(6) {
         options = options.quota(owner.between(SIZE_LIMIT_BYTES));
     }
+    if owner.profile.is_tiered && !owner.one_in(4) {
+        options = options.local_retention_bytes(owner.below(8 << 10));
+    }
     let existed_before = owner.logs.borrow().iter().any(|log| log.name() == name);
     match owner.client.cluster().create_log(name, options).await {
         Ok(log) => {
@@ -149,6 +153,10 @@ async fn alter(owner: &OwnerState, name: &'static str) {
     let node_count = owner.profile.nodes.len() as u64;
     let bytes = Some(owner.between(SIZE_LIMIT_BYTES));
     let change = match owner.below(7) {
+        _ if owner.profile.is_tiered && owner.one_in(3) => {
+            let is_switched_off = owner.one_in(3);
+            draw_local_retention(&mut owner.random.borrow_mut(), is_switched_off)
+        }
         0 => change.partitions(owner.between((1, PARTITIONS_MAX.into())) as u32).force(),
         // With fewer replicas, the only remaining copy might be corrupt.
         1 => change.replicas(owner.between((node_count.min(3), node_count)) as u32),

@@ -30,6 +30,8 @@ impl Profile {
         if switches.is_on("tuning", 25) {
             self.tuning = Tuning::draw(&mut switches.random("tuning"));
         }
+        // A log with a state machine cannot be tiered.
+        self.is_tiered = !self.state_machines && switches.is_on(crate::archives::SWITCH, 15);
         self.certificates = switches.is_on("certificates", 20);
     }
 

@@ -7,6 +7,7 @@
 
 use super::Run;
 use super::operator::wait_for_operator;
+use crate::archives::Archives;
 use crate::checkers::{CheckResult, Load, Violation, ensure, violated};
 use crate::node::Process;
 use crate::operator::{QuorumRecovery, Records};
@@ -49,6 +50,7 @@ pub(super) fn end_faults(run: &mut Run) {
     run.testbed.world.clear_faults();
     run.testbed.world.clear_shapes();
     run.testbed.end_slowdowns();
+    Archives::end_faults(&run.testbed);
     for id in run.testbed.profile.nodes.clone() {
         run.testbed.restore_disk_and_reboot(id);
     }

@@ -2,6 +2,7 @@
 
 use super::Run;
 use crate::checkers::CheckResult;
+use crate::operator::tiering;
 use crate::time::SECOND;
 
 /// The time for which the clients keep appending. They then pause, because a new replica would never catch up with a
@@ -21,4 +22,13 @@ pub(super) fn wait_for_operator(run: &mut Run) -> CheckResult {
     }
     run.testbed.workload.set_paused(false);
     run.operator.check_finished()
+}
+
+/// Checks that the uploads of tiered logs catch up, and that all archived records can be read (invariant 70).
+pub(super) fn verify_archive(run: &mut Run) -> CheckResult {
+    if !run.testbed.profile.is_tiered {
+        return Ok(());
+    }
+    run.operator.begin(&run.testbed, tiering::verify);
+    wait_for_operator(run)
 }
