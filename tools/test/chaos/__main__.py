@@ -21,11 +21,11 @@ from monitoring import monitoring
 from storage import storage
 from store import remote_wal
 from suites import suite
-from tiering import tiering
+from tiering import tiering, tiering_speed
 from timestamps import old_timestamps
 from together import together
 from trust import trust
 
 WITH_TLS = [selftest, mix, cuts, stops, restarts, upgrade, hang, gray, levels, shards, replace, tails, members, backup, connections]
 WITH_CONTROL = [migration, logins, compaction, compacted_gaps, streams_restore, old_timestamps, consumer_protocol]
-rig.main(__doc__, [*WITH_TLS, proxy, remote_wal, pruning, backup_reads, tiering, monitoring, storage, hosts, brakes, trust, kafka, kcat, python_example, clients, pipelines, suite, *WITH_CONTROL, waiting_consumers, together], WITH_TLS)
+rig.main(__doc__, [*WITH_TLS, proxy, remote_wal, pruning, backup_reads, tiering, tiering_speed, monitoring, storage, hosts, brakes, trust, kafka, kcat, python_example, clients, pipelines, suite, *WITH_CONTROL, waiting_consumers, together], WITH_TLS)

@@ -464,10 +464,10 @@ async def compaction_failing(drill, node):
 
 @fault
 async def archive_failing(drill, node):
-    """The directory that serves as the bucket does not exist at first."""
-    await run_checked(*drill.rig.commands.line('cluster', 'set', archive=(bucket := f'{drill.rig.root}/archive')))
+    """The directory that serves as the bucket disappears, as if it were not mounted."""
+    os.rename(bucket := f'{drill.rig.root}/archive', f'{bucket}.away')
     yield Expected('archive_failing', drill.rig.nodes.values())
-    os.mkdir(bucket)
+    os.rename(f'{bucket}.away', bucket)
 
 
 @fault
@@ -499,6 +499,8 @@ async def monitoring(rig, faults=ALL_FAULTS):
     settings = {**timing, 'admin.cursor_bytes': '1MiB', 'admin.backup_age': '25s', 'kafka.memory': '16MiB', 'security.mode': 'plaintext'}
     rig.enable_certificates()
     await rig.start(6, [2] * 5, settings, CachedDisk, cuts=True, environment=environment, hooks={'scrub.every': '10s', 'admin.group_stall': '10s'})
+    os.mkdir(bucket := f'{rig.root}/archive')
+    await run_checked(*rig.commands.line('cluster', 'set', archive=bucket))
     drill = Drill(rig)
     await drill.prometheus.check_files()
     async with kafka_topic(drill), repeating(rig, lambda: use_kafka(drill)):

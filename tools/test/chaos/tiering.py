@@ -8,10 +8,11 @@ import pathlib
 import subprocess
 import zlib
 
+import tidelog
 from backups import Bucket, run_json
 from control import Client
 from kafka import brokers, gateway
-from rig import CachedDisk, info, require, run_checked, until
+from rig import PROJECT, CachedDisk, info, require, run_checked, until
 from storage import MIB
 
 TOPIC, VALUE_BYTES = 'history', 32 << 10
@@ -38,9 +39,9 @@ async def expect_no_alarm(rig):
     await until('the end of the alarm', is_cleared, 180)
 
 
-async def read_natively(rig, node):
+async def read_natively(rig, node, log=TOPIC):
     """Returns the checksum of each record, in the order of the offsets."""
-    line = rig.commands.line('read', TOPIC, node=node.id, timeout='60s', output='json')
+    line = rig.commands.line('read', log, node=node.id, timeout='60s', output='json')
     reader = await asyncio.create_subprocess_exec(*line, stdout=subprocess.PIPE, limit=MIB)
     found = []
     async for text in reader.stdout:
@@ -53,7 +54,8 @@ async def read_natively(rig, node):
 async def tiering(rig, disks=5.0):
     """A Kafka topic gets five times the size of the disks, while leaders change, a node is replaced and SeaweedFS is killed.
 
-    A Kafka consumer and a native reader must then find every record once. Wrong credentials must raise the alarm, and appear in no log.
+    A Kafka consumer and a native reader must then find every record once, and a backup of the topic must fit onto the same disks.
+    Wrong credentials must raise the alarm, and appear in no log or backup.
     Needs root and `weed`."""
     await (bucket := Bucket()).start(rig.root)
     await rig.start(settings=SETTINGS, disk=CachedDisk, environment=gateway)
@@ -113,11 +115,27 @@ async def tiering(rig, disks=5.0):
         first = next(record[:2] for record in records if record[1] >= timestamp)
         require(await client.look_up(TOPIC, timestamp) == first, 'a lookup by time is not exact', offset, timestamp)
     require(await read_natively(rig, rig.nodes[1]) == expected, 'the native reader gets other records')
-    rig.counts['record compared'] += 2 * len(expected)
+    info('backup and restore')
+    await run_json(rig, 'backup', 'create', to=(backups := pathlib.Path(rig.root, 'backups')))
+    await run_json(rig, 'restore', **{'from': backups, 'log': TOPIC, 'as': 'copy'})
+    require(await read_natively(rig, rig.nodes[3], 'copy') == expected, 'the restored log has other records')
+    rig.counts['record compared'] += 3 * len(expected)
+
+    for policy in ['cleanup.policy=compact'], ['cleanup.policy=compact', 'remote.storage.enable=false']:
+        code, _, error = await tidelog.run(*rig.commands.line('log', 'alter', TOPIC), *(f'--config={config}' for config in policy))
+        require(code != 0 and 'compacted' in str(error), 'a log with archived records can be compacted', policy, error)
 
     secrets = [os.environ['AWS_SECRET_ACCESS_KEY'], wrong_secret := os.urandom(16).hex()]
     rig.environment = lambda node: gateway(node) | {'AWS_SECRET_ACCESS_KEY': wrong_secret}
     await rig.crash([rig.nodes[2]], cuts_power=False)
     await expect_alarm(rig, "has rejected this node's credentials")
     output = json.dumps(await rig.commands.status()) + ''.join(pathlib.Path(node.log).read_text() for node in rig.nodes.values())
-    require(not any(secret in output for secret in secrets), 'a secret appears in the status or in a log')
+    output += ''.join(path.read_text(errors='replace') for path in backups.rglob('*.json'))
+    require(not any(secret in output for secret in secrets), 'a secret appears in the status, in a log or in a backup')
+
+
+async def tiering_speed(rig):
+    """The benchmark `tidelog-tiering` reads archived records from SeaweedFS. Needs `weed`, and a release build of that program."""
+    await (bucket := Bucket()).start(rig.root)
+    benchmark = await asyncio.create_subprocess_exec(PROJECT / 'target/release/tidelog-tiering', 'reads', rig.root, bucket.destination)
+    require(await benchmark.wait() == 0, 'the benchmark has failed, or has missed a goal')
