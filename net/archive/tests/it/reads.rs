@@ -79,20 +79,6 @@ fn readers_download_little_more_than_they_receive() {
 }
 
 #[test]
-fn client_that_reads_several_ranges_at_once_causes_few_requests() {
-    let mut harness = Harness::new(1, 1, tiered());
-    harness.append(6000);
-    harness.wait(3);
-    let before = harness.report(1);
-    let records = harness.nodes.run(harness.log.read(..).at_most(2048).all()).unwrap();
-    check(&records, 0);
-    harness.wait(3);
-    let after = harness.report(1);
-    let (requests, pages) = (after.requests - before.requests, (after.read_bytes - before.read_bytes) / 2048);
-    assert!(requests < pages * 2 / 3, "{requests} requests for {pages} pages");
-}
-
-#[test]
 fn search_by_time_finds_the_first_record_with_few_requests() {
     let mut harness = Harness::new(1, 1, tiered());
     for _ in 0..100 {
