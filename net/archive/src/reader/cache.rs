@@ -4,7 +4,7 @@
 //! use any download, which is dropped once as many records were returned as it has.
 //!
 //! A partition earns credit for a third of the bytes that it returns. Reading ahead costs credit, which comes back when
-//! the records are returned. So whatever the readers do, little is downloaded in vain.
+//! the records are returned. So reading ahead wastes at most a third of the returned bytes.
 
 use super::span::Span;
 use futures_channel::oneshot;

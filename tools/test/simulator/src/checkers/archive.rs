@@ -17,7 +17,7 @@ const REMOVED: &str = "tiering: archived records are removed";
 const DELETED: &str = "tiering: a chunk is deleted";
 const RECOVERED: &str = "tiering: a recovery loses entries of a tiered log";
 
-/// What the name of a chunk says.
+/// A chunk in the bucket, as its object name describes it.
 struct Chunk {
     partition: u64,
     start: u64,
