@@ -5,6 +5,7 @@ use super::Dispatcher;
 use super::coalescing::WireRequestId;
 use super::disposition::{Backoff, Disposition, Facts, REDIRECTS_MAX, Redirect, disposition};
 use super::pending_request::RequestLocation;
+use super::wait_policy::allow_follower;
 use crate::Error;
 use crate::connect_error::{ConnectStatus, ConnectionFailure};
 use crate::route::{AddressId, Route, RouteKey};
@@ -12,7 +13,7 @@ use core::time::Duration;
 use tidelog_connection::SlabKey;
 use tidelog_io::Io;
 use tidelog_protocol::frame::DecodedResponse;
-use tidelog_protocol::{Read, Reply, Request, RequestError};
+use tidelog_protocol::{Read, Reply, Request, RequestError, UnavailableReason};
 use tidelog_types::{Address, Monotonic, NodeId};
 
 /// The description of a node that has responded with [`RequestError::Unknown`].
@@ -146,6 +147,9 @@ impl Dispatcher {
             }
             Disposition::Retry { miss, backoff, may_have_effect } => {
                 pending.is_ambiguous |= may_have_effect;
+                if matches!(error, RequestError::Unavailable { reason: UnavailableReason::Unreadable, .. }) {
+                    allow_follower(&mut pending.request);
+                }
                 if miss {
                     route.record_miss(address, self.directory.known_addresses());
                 }
