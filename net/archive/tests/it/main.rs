@@ -6,3 +6,4 @@ mod faults;
 mod harness;
 mod reads;
 mod retention;
+mod state_machines;

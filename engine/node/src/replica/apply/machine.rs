@@ -644,6 +644,10 @@ impl Machine {
             && self.can_use_snapshot(snapshot_mark.index, log_floor)
         {
             self.begin_install(snapshot_mark, state_end, is_healthy && self.applied >= log_floor);
+        } else if self.needs_snapshot(log_floor) && replica.log().newest_state().archived().is_some() {
+            // A partition with a state machine is never archived, so no peer has a snapshot either.
+            let reason = "the log has archived records, so it cannot have a state machine. Start without one";
+            self.fail_recovery(RecoveryReason::StateMachine, reason.into());
         } else if self.needs_snapshot(log_floor) && replica.is_sole_member() {
             self.fail_unrecoverable(snapshot_mark.index, log_floor);
         }
