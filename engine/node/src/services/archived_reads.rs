@@ -42,6 +42,11 @@ impl ArchivedReads {
         !self.unsent.is_empty()
     }
 
+    #[cfg(test)]
+    pub(crate) fn unsent_offsets(&self) -> Vec<tidelog_types::Offsets> {
+        self.unsent.iter().map(|(request, _)| request.offsets).collect()
+    }
+
     /// Submits the new reads. Returns them if the node has no archive.
     pub(crate) fn submit(&mut self, mailbox: &ArchiveMailbox) -> Vec<PendingRead> {
         let mut rejected = Vec::new();

@@ -847,7 +847,8 @@ mod tests {
     use crate::request::{ReadToken, WaitPolicy};
     use tidelog_consensus::Effects;
     use tidelog_types::{
-        BatchHead, Carried, CarriedSet, Control, EntryMeta, RecordKind, RecoveryEpoch, ReplicatedMs,
+        Archived, BatchHead, Carried, CarriedSet, Control, EntryMeta, Prefix, RecordKind, RecoveryEpoch,
+        ReplicatedMs,
     };
 
     const LONG_POLL: WaitPolicy = WaitPolicy { time: Duration::from_secs(1), until: Until::FirstRecord };
@@ -975,11 +976,7 @@ mod tests {
             (
                 12,
                 RecordKind::LogStart,
-                Control::LogStart {
-                    index: Index(10),
-                    offset: Offset::ZERO,
-                    prefix: tidelog_types::Prefix::Carried(set),
-                },
+                Control::LogStart { index: Index(10), offset: Offset::ZERO, prefix: Prefix::Carried(set) },
             ),
         ];
         for from in [Start::First, Offset::ZERO.into()] {
@@ -999,6 +996,25 @@ mod tests {
             fixture.with_handler_of(replica, |reader| reader.on_disk_read(read, Ok(entry_range(10, 10))));
             assert_eq!((fixture.clients.responses().len(), fixture.wal.reads.queued_count()), (0, 1));
         }
+    }
+
+    /// Regression: after a snapshot point, the state is ahead of the entries, and a page went past its own bounds.
+    #[test]
+    fn archived_read_stops_at_the_end_of_the_replica() {
+        let replica = follower(|log| {
+            let prefix = Prefix::Archived(Archived { end: Offset(20), ..Archived::default() });
+            let control = Control::LogStart { index: Index(5), offset: Offset::ZERO, prefix };
+            let kind = RecordKind::LogStart;
+            log.entry(&EntryMeta { kind, control, batch: BatchHead::NONE, ..header(11).meta() });
+            log.high_water(Index(11));
+        });
+        let read = PendingRead {
+            from: Start::First,
+            ..PendingRead::new(CLOCK.now, CLIENT, ConsistencyLevel::Local, WaitPolicy::NONE)
+        };
+        let mut fixture = Fixture::default();
+        assert!(fixture.with_handler_of(replica, |reader| reader.serve_now(read)).is_ok());
+        assert_eq!(fixture.wal.reads.archived.unsent_offsets(), [Offsets::new(Offset::ZERO, 10)]);
     }
 
     #[test]
