@@ -12,17 +12,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use tidelog_node::internal::engine::ArchiveRequest;
 use tidelog_types::{Offset, PartitionId};
+use tokio::sync::OnceCell;
 
 /// The cache begins anew when it has this many names (about 24 MiB), or this many tables (about 16 MiB).
 const NAMES_MAX: usize = 256 << 10;
 const TABLES_MAX: usize = 4 << 10;
 
 type Key = (PartitionId, Chunk);
+/// The table of a chunk. Concurrent reads share its download.
+type TableCell = Rc<OnceCell<Rc<[FrameInfo]>>>;
 
 pub(crate) struct Index {
     listing_len: usize,
     names: RefCell<BTreeSet<Key>>,
-    tables: RefCell<BTreeMap<Key, Rc<[FrameInfo]>>>,
+    tables: RefCell<BTreeMap<Key, TableCell>>,
 }
 
 impl Index {
@@ -140,18 +143,19 @@ impl Index {
         partition: PartitionId,
         chunk: Chunk,
     ) -> Result<Rc<[FrameInfo]>, Failure> {
-        if let Some(table) = self.tables.borrow().get(&(partition, chunk)) {
-            return Ok(Rc::clone(table));
-        }
-        let path = chunk_path(partition, &chunk);
-        let bytes = bucket.download(&path, chunk.table_range()).await?;
-        let table: Rc<[_]> =
-            chunk.decode_table(&bytes).ok_or_else(|| bucket.object_failure(&path, "is corrupt"))?.into();
+        let download = async || {
+            let path = chunk_path(partition, &chunk);
+            let bytes = bucket.download(&path, chunk.table_range()).await?;
+            chunk.decode_table(&bytes).map(Rc::from).ok_or_else(|| bucket.object_failure(&path, "is corrupt"))
+        };
+        self.table_cell((partition, chunk)).get_or_try_init(download).await.cloned()
+    }
+
+    fn table_cell(&self, key: Key) -> TableCell {
         let mut tables = self.tables.borrow_mut();
-        if tables.len() >= TABLES_MAX {
+        if tables.len() >= TABLES_MAX && !tables.contains_key(&key) {
             tables.clear();
         }
-        tables.insert((partition, chunk), Rc::clone(&table));
-        Ok(table)
+        Rc::clone(tables.entry(key).or_default())
     }
 }

@@ -1,10 +1,11 @@
-//! [`Cache`]: the frames that are being downloaded or have not been returned yet, and the credit for reading ahead.
+//! [`Cache`]: the frames that were downloaded recently, and the credit for reading ahead.
 //!
-//! A client requests several ranges at once, and not always in order, so the cache does not follow readers. Any read may
-//! use any download, which is dropped once as many records were returned as it has.
+//! A client requests several ranges at once, not always in order, and skips the records that an earlier page happened to
+//! include. So the cache does not follow readers, and cannot tell when a download is no longer needed. Any read may use
+//! any download, and the least recently used one makes room for the next.
 //!
-//! A partition earns credit for a third of the bytes that it returns. Reading ahead costs credit, which comes back when
-//! the records are returned. So reading ahead wastes at most a third of the returned bytes.
+//! A partition earns credit for four thirds of the bytes that it returns, and pays for every download. Reading ahead
+//! needs credit, so it wastes at most a third of the returned bytes.
 
 use super::span::Span;
 use futures_channel::oneshot;
@@ -15,8 +16,8 @@ use std::time::Duration;
 use tidelog_node::internal::engine::ArchiveRequest;
 use tidelog_types::{Monotonic, Offset, Offsets, PartitionId, RecoveryEpoch};
 
-/// The memory, in chunks, of the downloads for each [`Purpose`].
-const CHUNKS_MAX: usize = 4;
+/// The memory, in chunks, of all downloads. Half of it may have been read ahead, and not used yet.
+const CHUNKS_MAX: usize = 8;
 const DOWNLOADS_MAX: usize = 4096;
 /// The time after which an unused download or credit is dropped.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -30,7 +31,7 @@ fn key(request: &ArchiveRequest, end: Offset) -> Key {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Purpose {
-    /// A read is waiting for the download, and may leave the rest of its last frame.
+    /// A read is waiting for the download.
     Read,
     ReadAhead,
 }
@@ -39,9 +40,9 @@ struct Download {
     start: Offset,
     /// This fails if the download fails.
     span: Shared<oneshot::Receiver<Span>>,
-    purpose: Purpose,
     bytes: usize,
-    unread_records: u64,
+    /// Whether it was read ahead, and no page has come from it yet.
+    is_unused: bool,
     used_at: Monotonic,
 }
 
@@ -62,10 +63,25 @@ impl Cache {
         later.find(|(_, download)| download.start <= offset).map(|((.., end), download)| (*end, download))
     }
 
-    fn free_bytes(&self, purpose: Purpose) -> Option<usize> {
-        let downloads = self.downloads.values().filter(|download| download.purpose == purpose);
-        let free_bytes = (CHUNKS_MAX * self.chunk_bytes).checked_sub(downloads.map(|it| it.bytes).sum());
-        free_bytes.filter(|_| self.downloads.len() < DOWNLOADS_MAX)
+    fn bytes(&self, is_counted: impl Fn(&Download) -> bool) -> usize {
+        self.downloads.values().filter(|download| is_counted(download)).map(|download| download.bytes).sum()
+    }
+
+    /// Returns the bytes that a partition may read ahead now.
+    fn allowance(&self, partition: PartitionId) -> usize {
+        let free_bytes = (CHUNKS_MAX / 2 * self.chunk_bytes).saturating_sub(self.bytes(|it| it.is_unused));
+        self.credits.get(&partition).map_or(0, |(credit, _)| free_bytes.min(*credit))
+    }
+
+    fn make_room(&mut self, bytes: usize) {
+        let mut excess = (self.bytes(|_| true) + bytes).saturating_sub(CHUNKS_MAX * self.chunk_bytes);
+        while (excess > 0 || self.downloads.len() >= DOWNLOADS_MAX)
+            && let Some((&key, oldest)) =
+                self.downloads.iter().min_by_key(|(_, it)| (it.is_unused, it.used_at))
+        {
+            excess = excess.saturating_sub(oldest.bytes);
+            self.downloads.remove(&key);
+        }
     }
 
     /// Returns the end and the frames of a download that has this offset.
@@ -85,15 +101,19 @@ impl Cache {
         purpose: Purpose,
         now: Monotonic,
     ) -> Option<oneshot::Sender<Span>> {
-        if purpose == Purpose::ReadAhead {
-            let is_wanted =
-                self.holding(request, offsets.start).is_none() && self.free_bytes(purpose) >= Some(bytes);
-            let (credit, _) = self.credits.get_mut(&request.partition).filter(|_| is_wanted)?;
-            *credit = credit.checked_sub(bytes)?;
+        let is_unused = purpose == Purpose::ReadAhead;
+        if is_unused
+            && (self.holding(request, offsets.start).is_some() || bytes > self.allowance(request.partition))
+        {
+            return None;
         }
+        if let Some((credit, _)) = self.credits.get_mut(&request.partition) {
+            *credit = credit.saturating_sub(bytes);
+        }
+        self.make_room(bytes);
         let (sender, receiver) = oneshot::channel();
-        let (start, span, unread_records) = (offsets.start, receiver.shared(), offsets.len());
-        let download = Download { start, span, purpose, bytes, unread_records, used_at: now };
+        let download =
+            Download { start: offsets.start, span: receiver.shared(), bytes, is_unused, used_at: now };
         self.downloads.insert(key(request, offsets.end), download);
         Some(sender)
     }
@@ -102,39 +122,38 @@ impl Cache {
         self.downloads.remove(&key(request, end));
     }
 
-    /// Accounts for a page from the download that ends at `end`.
+    /// Accounts for a page of this size from the download that ends at `end`.
     pub(super) fn on_returned(
         &mut self,
         request: &ArchiveRequest,
         end: Offset,
-        (offsets, bytes): (Offsets, usize),
+        bytes: usize,
         now: Monotonic,
     ) {
-        let mut earned_bytes = bytes / 3;
         if let Some(download) = self.downloads.get_mut(&key(request, end)) {
-            download.unread_records = download.unread_records.saturating_sub(offsets.len());
+            download.is_unused = false;
             download.used_at = now;
-            let (purpose, is_exhausted) = (download.purpose, download.unread_records == 0);
-            earned_bytes += if purpose == Purpose::ReadAhead { bytes } else { 0 };
-            if is_exhausted || purpose == Purpose::Read && self.free_bytes(purpose).is_none() {
-                self.remove(request, end);
-            }
         }
         let (credit, used_at) = self.credits.entry(request.partition).or_default();
-        (*credit, *used_at) = ((*credit + earned_bytes).min(CHUNKS_MAX * self.chunk_bytes), now);
+        *credit = (*credit + bytes + bytes / 3).min(2 * self.chunk_bytes);
+        *used_at = now;
     }
 
     /// Returns the first offset and the maximum size of the frames to read ahead after a page that ended at `from`.
-    pub(super) fn plan_ahead(&self, request: &ArchiveRequest, mut from: Offset) -> Option<(Offset, usize)> {
-        // One download is being returned, and the next one is on its way.
-        let mut ahead_count = 0;
-        while let Some((end, download)) = self.holding(request, from) {
-            ahead_count += usize::from(download.bytes >= self.chunk_bytes / 2);
-            from = (ahead_count < 2).then_some(end)?;
+    pub(super) fn plan_ahead(&self, request: &ArchiveRequest, from: Offset) -> Option<(Offset, usize)> {
+        let bytes_max = self.allowance(request.partition).min(self.chunk_bytes);
+        // One download is being returned, and the next one should be on its way. The credit is saved meanwhile, so that
+        // the downloads grow.
+        let mut next = self.holding(request, from).map_or(from, |(end, _)| end);
+        let mut ahead_bytes = 0;
+        while ahead_bytes < bytes_max / 2 {
+            let Some((end, download)) = self.holding(request, next) else {
+                return (bytes_max >= request.bytes_max.min(self.chunk_bytes)).then_some((next, bytes_max));
+            };
+            ahead_bytes += download.bytes;
+            next = end;
         }
-        let (credit, _) = *self.credits.get(&request.partition)?;
-        let bytes_max = credit.min(self.free_bytes(Purpose::ReadAhead)?);
-        (bytes_max >= request.bytes_max.min(self.chunk_bytes)).then_some((from, bytes_max))
+        None
     }
 
     pub(super) fn expire(&mut self, now: Monotonic) {

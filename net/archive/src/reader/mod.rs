@@ -152,7 +152,7 @@ impl<'a> Reader<'a> {
         let page = span.take_page(request, from)?;
         let page_bytes = page.entries.iter().map(|entries| entries.len()).sum();
         count(&self.node.traffic.read_bytes, page_bytes);
-        self.cache.borrow_mut().on_returned(request, span.end, (page.offsets, page_bytes), self.node.now());
+        self.cache.borrow_mut().on_returned(request, span.end, page_bytes, self.node.now());
         Ok(page)
     }
 
@@ -208,6 +208,12 @@ impl<'a> Reader<'a> {
         purpose: Purpose,
     ) -> Result<Span, Failure> {
         let table = self.index.table(bucket, request.partition, chunk).await?;
+        // Another read may have begun the download meanwhile.
+        if purpose == Purpose::Read
+            && let Some(span) = self.cached(request, from).await
+        {
+            return Ok(span);
+        }
         let first =
             table.iter().position(|frame| frame.offsets.end > from && frame.times.may_match(request.from));
         let frames = &table[first.unwrap_or(table.len())..];
@@ -220,7 +226,7 @@ impl<'a> Reader<'a> {
         let Some((first, last)) = frames.first().zip(frames.last()) else {
             return Ok(Span { end: chunk.end, ..Span::default() });
         };
-        let offsets = Offsets { start: from.max(first.offsets.start), end: last.offsets.end };
+        let offsets = Offsets { start: first.offsets.start, end: last.offsets.end };
         let bytes = frames.iter().map(|frame| frame.content_len).sum();
         let Some(sender) = self.cache.borrow_mut().begin(request, (offsets, bytes), purpose, self.node.now())
         else {

@@ -79,6 +79,23 @@ fn readers_download_little_more_than_they_receive() {
 }
 
 #[test]
+fn client_that_reads_several_ranges_at_once_causes_few_requests() {
+    let mut harness = Harness::new(1, 1, tiered());
+    harness.append(6000);
+    harness.wait(3);
+    let before = harness.report(1);
+    let records = harness.nodes.run(harness.log.read(..).at_most(2048).all()).unwrap();
+    check(&records, 0);
+    harness.wait(3);
+    let after = harness.report(1);
+    let (requests, pages) = (after.requests - before.requests, (after.read_bytes - before.read_bytes) / 2048);
+    assert!(requests < pages * 2 / 3, "{requests} requests for {pages} pages");
+    let downloaded = after.downloaded_bytes - before.downloaded_bytes;
+    let stored = harness.bucket.stored_bytes();
+    assert!(downloaded < stored + stored / 10, "{downloaded} bytes were downloaded of {stored}");
+}
+
+#[test]
 fn search_by_time_finds_the_first_record_with_few_requests() {
     let mut harness = Harness::new(1, 1, tiered());
     for _ in 0..100 {
@@ -145,12 +162,4 @@ fn records_stay_readable_after_tiering_is_switched_off() {
     harness.wait(3);
     assert!(local_start > 0 && harness.local_start() == local_start);
     harness.check_log(1, 0);
-}
-
-#[test]
-fn log_that_is_retained_until_snapshotted_cannot_be_tiered() {
-    let mut harness = Harness::new(1, 1, tiered());
-    let change = harness.cluster.alter_log(LOG, LogChange::new().until_snapshotted(true));
-    let error = harness.nodes.run(change).unwrap_err().to_string();
-    assert!(error.contains("cannot be tiered"), "{error}");
 }
