@@ -242,8 +242,9 @@ impl Bucket<'_> {
         count(&self.node.traffic.uploaded_bytes, payload.content_length());
         // Equal names mean equal records. An object that another leader has verified is not replaced, because the new
         // copy might be corrupt. But a file is always replaced, because its writer may have died before the fsync.
-        let is_new = !self.store.is_directory && self.create(&path, payload.clone()).await?;
-        let is_stored = !self.store.is_directory && is_intact().await?;
+        let is_file = self.store.directory.is_some();
+        let is_new = !is_file && self.create(&path, payload.clone()).await?;
+        let is_stored = !is_file && is_intact().await?;
         if !is_stored && !is_new {
             self.put(&path, payload.clone()).await?;
         }
@@ -252,8 +253,8 @@ impl Bucket<'_> {
         }
         // Readers find a chunk only through a listing.
         let before_end = Offset(chunk.end.0 - 1);
-        let is_listed = self.store.is_directory
-            || self.list(partition, before_end, 1, |it| it.name() >= chunk.name()).await? == [*chunk];
+        let is_listed =
+            is_file || self.list(partition, before_end, 1, |it| it.name() >= chunk.name()).await? == [*chunk];
         if !is_listed {
             return Err(self.object_failure(&path, "is not listed in order, which the archive needs"));
         }
@@ -285,20 +286,15 @@ impl Bucket<'_> {
         limit: usize,
         is_wanted: impl Fn(&Chunk) -> bool,
     ) -> Result<Vec<Chunk>, Failure> {
-        let prefix = Path::from(partition.0.to_string());
         // This is a prefix of the names of all chunks with the lowest end that is wanted.
-        let after = Path::from(format!("{prefix}/{:020}", offset.0.saturating_add(1)));
+        let after = format!("{:020}", offset.0.saturating_add(1));
         let list = async {
-            let mut objects = self.store.objects.list_with_offset(Some(&prefix), &after);
+            let mut names = self.store.names_after(&partition.0.to_string(), after);
             let mut chunks = BTreeSet::new();
-            while (self.store.is_directory || chunks.len() < limit)
-                && let Some(object) = objects.try_next().await?
+            while chunks.len() < limit
+                && let Some(name) = names.try_next().await?
             {
-                let chunk = object.location.filename().and_then(Chunk::parse);
-                chunks.extend(chunk.filter(|chunk| chunk.end > offset && is_wanted(chunk)));
-                if chunks.len() > limit {
-                    chunks.pop_last();
-                }
+                chunks.extend(Chunk::parse(&name).filter(|chunk| chunk.end > offset && is_wanted(chunk)));
             }
             Ok(chunks.into_iter().collect())
         };

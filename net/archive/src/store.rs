@@ -1,16 +1,25 @@
 //! Opens the object store at a location, which is a directory or a prefix in an S3 bucket. Backups use this too.
 
-use object_store::ObjectStore;
+use futures_util::stream::{self, BoxStream};
+use futures_util::{StreamExt, TryStreamExt};
 use object_store::local::LocalFileSystem;
+use object_store::path::Path;
+use object_store::{Error, ObjectStore};
+use std::collections::BTreeSet;
+use std::io;
+use std::path::PathBuf;
 use std::sync::Arc;
+
+/// The number of names that one pass over a directory returns.
+const PAGE_LEN: usize = 2000;
 
 /// An object store that does not retry requests by itself.
 #[derive(Clone, Debug)]
 pub struct Store {
     /// The objects. A put is atomic, and is durable when it returns.
     pub objects: Arc<dyn ObjectStore>,
-    /// Whether the store is a directory, whose listings have no order.
-    pub is_directory: bool,
+    /// The store's directory, unless it is in S3.
+    pub directory: Option<PathBuf>,
 }
 
 /// How an upload to S3 is protected against corruption on its way.
@@ -42,9 +51,36 @@ impl Store {
 
     fn with_files(path: &str, configure: fn(LocalFileSystem) -> LocalFileSystem) -> Result<Store, String> {
         let path = std::fs::canonicalize(path).map_err(|error| error.to_string())?;
-        let files = LocalFileSystem::new_with_prefix(path).map_err(|error| error.to_string())?;
+        let files = LocalFileSystem::new_with_prefix(&path).map_err(|error| error.to_string())?;
         // Without `with_fsync`, a written file would not be durable.
-        Ok(Store { objects: Arc::new(configure(files.with_fsync(true))), is_directory: true })
+        Ok(Store { objects: Arc::new(configure(files.with_fsync(true))), directory: Some(path) })
+    }
+
+    /// Lists the names of the objects under `prefix` that are ordered after `name`, in order.
+    pub(crate) fn names_after(
+        &self,
+        prefix: &str,
+        name: String,
+    ) -> BoxStream<'static, Result<String, Error>> {
+        let Some(dir) = self.directory.as_ref().map(|root| root.join(prefix)) else {
+            let after = Path::from(format!("{prefix}/{name}"));
+            let objects = self.objects.list_with_offset(Some(&prefix.into()), &after);
+            return objects.map_ok(|object| object.location.filename().unwrap_or_default().into()).boxed();
+        };
+        // The library's listing of a directory has no order, and is slow because it reads the metadata of every file.
+        let pages = stream::try_unfold(Some((dir, name)), async |position| {
+            let Some((dir, name)) = position else { return Ok(None) };
+            tokio::task::spawn_blocking(move || {
+                let page = first_names_after(&dir, &name)?;
+                let next = page.last().filter(|_| page.len() == PAGE_LEN).map(|last| (dir, last.clone()));
+                Ok::<_, io::Error>(Some((stream::iter(page).map(Ok), next)))
+            })
+            .await?
+        });
+        pages
+            .map_err(|error| Error::Generic { store: "directory", source: error.into() })
+            .try_flatten()
+            .boxed()
     }
 
     /// Opens `BUCKET` or `BUCKET/PREFIX`, configured by the `AWS_*` environment variables.
@@ -74,7 +110,7 @@ impl Store {
         let bucket = builder.build().map_err(|error| describe(&error))?;
         Ok(Store {
             objects: Arc::new(object_store::prefix::PrefixStore::new(bucket, prefix)),
-            is_directory: false,
+            directory: None,
         })
     }
 
@@ -86,6 +122,22 @@ impl Store {
     pub fn s3(_: &str, _: Integrity) -> Result<Store, String> {
         Err("this build does not support S3: build it with `--features s3`".into())
     }
+}
+
+/// Returns the first [`PAGE_LEN`] names in a directory that are ordered after `after`.
+fn first_names_after(dir: &std::path::Path, after: &str) -> io::Result<BTreeSet<String>> {
+    let mut names = BTreeSet::new();
+    let entries = match std::fs::read_dir(dir) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(names),
+        entries => entries?,
+    };
+    for entry in entries {
+        names.extend(entry?.file_name().into_string().ok().filter(|name| name.as_str() > after));
+        if names.len() > PAGE_LEN {
+            names.pop_last();
+        }
+    }
+    Ok(names)
 }
 
 /// Describes the error of a request. Of the body of an S3 response, only the error code is kept, because the rest may
@@ -109,11 +161,27 @@ pub fn describe(error: &dyn std::error::Error) -> String {
 
 #[cfg(test)]
 mod tests {
+    use super::*;
+
+    #[test]
+    fn directory_is_listed_in_order_across_pages() {
+        let root = tempfile::tempdir().unwrap();
+        std::fs::create_dir(root.path().join("7")).unwrap();
+        let names = Vec::from_iter((0..PAGE_LEN + 20).map(|number| format!("{number:05}")));
+        names.iter().for_each(|name| std::fs::write(root.path().join("7").join(name), "").unwrap());
+        let store = Store::directory(root.path().to_str().unwrap()).unwrap();
+        let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+        let list =
+            |prefix| runtime.block_on(store.names_after(prefix, names[9].clone()).try_collect::<Vec<_>>());
+        assert_eq!(list("7").unwrap(), names[10..]);
+        assert!(list("8").unwrap().is_empty());
+    }
+
     #[test]
     fn description_keeps_the_code_of_a_response_but_no_credentials() {
         let body =
             "<?xml?><Error><Code>InvalidAccessKeyId</Code><AWSAccessKeyId>AKIA</AWSAccessKeyId></Error>";
         let error = std::io::Error::other(format!("403 Forbidden: {body}"));
-        assert_eq!(super::describe(&error), "403 Forbidden: InvalidAccessKeyId");
+        assert_eq!(describe(&error), "403 Forbidden: InvalidAccessKeyId");
     }
 }

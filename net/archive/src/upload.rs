@@ -34,6 +34,9 @@ pub(crate) struct Upload<'a> {
     pub(crate) bucket: &'a Bucket<'a>,
     pub(crate) id: PartitionId,
     pub(crate) description: &'a Description,
+    /// Whether the previous upload has failed. Its chunks may all have timed out because they shared a slow link, so a
+    /// retry sends one at a time.
+    pub(crate) is_retry: bool,
 }
 
 type PageRead<'a> = LocalBoxFuture<'a, Result<Box<Records>, Error>>;
@@ -82,8 +85,9 @@ impl<'a> Upload<'a> {
             self.bucket.upload(self.id, &chunk, parts).await.map(|()| chunk)
         };
         let (sender, verified) = mpsc::unbounded();
+        let uploads_max = if self.is_retry { 1 } else { UPLOADS_MAX };
         let uploads =
-            chunks.take(CHUNKS_MAX).map_ok(upload).try_buffered(UPLOADS_MAX).try_for_each(move |chunk| {
+            chunks.take(CHUNKS_MAX).map_ok(upload).try_buffered(uploads_max).try_for_each(move |chunk| {
                 ready(sender.unbounded_send(chunk).map_err(|_| "an offload has failed".into()))
             });
         let (upload_result, release_result) = join(uploads, self.release(verified, from, totals)).await;

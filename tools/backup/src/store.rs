@@ -81,7 +81,7 @@ impl Store {
         };
         let opened = open().map_err(|reason| Error::Store { destination: destination.into(), reason })?;
         let store = Store::new(opened.objects, destination, tokio::time::sleep);
-        Ok(Store { sleep: store.sleep.filter(|_| !opened.is_directory), ..store })
+        Ok(Store { sleep: store.sleep.filter(|_| opened.directory.is_none()), ..store })
     }
 
     /// Wraps any object store that supports conditional puts and does not retry requests by itself. `destination` names

@@ -113,8 +113,10 @@ impl Turn<'_> {
             self.log.settings_version,
         );
         let due = memory.attempt.filter(|(earlier, _)| *earlier == key).map_or(due, |(_, due)| due);
-        memory.attempt = Some((key, due));
-        Upload { node: self.node, bucket: &bucket, id: self.id, description }.run(due, last).await?;
+        let is_retry = memory.attempt.replace((key, due)).is_some();
+        Upload { node: self.node, bucket: &bucket, id: self.id, description, is_retry }
+            .run(due, last)
+            .await?;
         memory.attempt = None;
         Ok(Duration::ZERO)
     }
@@ -159,10 +161,13 @@ impl Turn<'_> {
         archived: Archived,
     ) -> Result<Chunk, Failure> {
         let belongs = |chunk: &Chunk| chunk.belongs_to(&description.recovery_epochs);
-        let listed = bucket.list(self.id, Offset(archived.end.0 - 1), 1, belongs).await?;
+        let before_end = Offset(archived.end.0 - 1);
+        let listed = bucket.list(self.id, before_end, self.node.options.listing_len, belongs).await?;
+        // A chunk that was never released may have the same end, and count its bytes from an earlier origin.
         listed
             .into_iter()
-            .find(|chunk| chunk.end == archived.end)
+            .filter(|chunk| chunk.end == archived.end)
+            .min_by_key(|chunk| chunk.totals.bytes)
             .ok_or_else(|| bucket.hole_failure(self.id, &format!("the last offsets before {}", archived.end)))
     }
 

@@ -17,6 +17,8 @@ pub(crate) enum Fault {
     Down,
     /// Each message takes this many milliseconds.
     Slow(u64),
+    /// A put of a chunk takes 12 seconds for each such put that is in progress.
+    SlowLink,
     Full,
     Denied,
     /// A put of a chunk succeeds, but stores a flipped bit.
@@ -37,6 +39,8 @@ pub(crate) struct FaultyBucket {
     /// Provides the simulated clock.
     cluster: Cluster,
     state: Arc<Mutex<State>>,
+    /// Each put that waits for the slow link holds a reference.
+    link: Arc<Arc<()>>,
 }
 
 /// Returns the result of a call to objects in memory.
@@ -52,7 +56,7 @@ impl FaultyBucket {
     pub(crate) fn new(cluster: Cluster, seed: u64) -> FaultyBucket {
         let random = Xoshiro256PlusPlus::seed_from_u64(seed);
         let state = State { fault: Fault::None, random };
-        FaultyBucket { objects: Arc::default(), cluster, state: Arc::new(state.into()) }
+        FaultyBucket { objects: Arc::default(), cluster, state: Arc::new(state.into()), link: Arc::default() }
     }
 
     pub(crate) fn state(&self) -> MutexGuard<'_, State> {
@@ -63,6 +67,11 @@ impl FaultyBucket {
     pub(crate) fn chunks(&self) -> Vec<Path> {
         let objects: Vec<_> = immediately(self.objects.list(None).try_collect()).unwrap();
         objects.into_iter().map(|object| object.location).filter(|path| end_of(path).is_some()).collect()
+    }
+
+    pub(crate) fn stored_bytes(&self) -> u64 {
+        let objects: Vec<_> = immediately(self.objects.list(None).try_collect()).unwrap();
+        objects.iter().map(|object| object.size).sum()
     }
 
     /// Lets a request or a response travel.
@@ -108,6 +117,13 @@ impl ObjectStore for FaultyBucket {
         let mut objects = Arc::clone(&self.objects);
         match fault {
             Fault::Full => return Err(failure("no space left")),
+            Fault::SlowLink if end_of(path).is_some() => {
+                let link = Arc::clone(&*self.link);
+                for _ in 0..12 {
+                    let put_count = Arc::strong_count(&link) as u64 - 1;
+                    self.cluster.backend().clock().sleep(Duration::from_secs(put_count)).await;
+                }
+            }
             Fault::CorruptsUploads if end_of(path).is_some() => {
                 bytes = with_flipped_bit(&bytes::Bytes::from(bytes))
             }

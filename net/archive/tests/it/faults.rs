@@ -87,6 +87,17 @@ fn bucket_that_hangs_or_cannot_keep_up_is_reported() {
     expect_recovery(&mut harness, 0);
 }
 
+/// Regression: the chunks of a backlog shared the link, so all of them timed out in every attempt.
+#[test]
+fn backlog_is_uploaded_over_a_slow_link() {
+    let mut harness = with_archived_records();
+    harness.bucket.state().fault = Fault::Down;
+    harness.append(400);
+    harness.bucket.state().fault = Fault::SlowLink;
+    harness.wait(200);
+    assert!(harness.local_start() + 100 > harness.end);
+}
+
 #[test]
 fn bucket_that_is_emptied_or_foreign_is_not_used() {
     let identity = Path::from("tidelog-archive");
@@ -154,6 +165,12 @@ fn node_without_an_archive_rejects_archived_reads_and_is_reported() {
     harness.wait(1);
     expect_unavailable(harness.read_page(leader, 0));
     harness.check_log(1 + leader % 3, 0);
+    // A reader that names no node begins at the leader, and continues at a follower.
+    let records = harness.nodes.run(harness.log.read(..).at_most(8 << 10).all()).unwrap();
+    check(&records, 0);
+    assert_eq!(records.len(), 400);
+    harness.append(1);
+    assert_eq!(harness.leader(), leader);
     harness.cut_power(leader);
     harness.nodes.start(tidelog::NodeId(leader));
     harness.wait(5);

@@ -64,7 +64,12 @@ pub(crate) struct Harness {
 impl Harness {
     /// Starts a cluster with a bucket and with the log `LOG`.
     pub(crate) fn new(seed: u64, node_count: u64, options: LogOptions) -> Harness {
-        let mut nodes = TestCluster::with(seed, node_count, &[], |_| tidelog::embedded::no_machines());
+        let nodes = TestCluster::with(seed, node_count, &[], |_| tidelog::embedded::no_machines());
+        Harness::on(nodes, seed, node_count, options)
+    }
+
+    /// Like [`Self::new`], but on the nodes `1..=node_count` of an existing cluster.
+    pub(crate) fn on(mut nodes: TestCluster, seed: u64, node_count: u64, options: LogOptions) -> Harness {
         let cluster = nodes.client().cluster();
         nodes.run(cluster.set_archive(Some("s3://bucket"))).unwrap();
         let log = nodes.run(cluster.create_log(LOG, options)).unwrap().partition(0);
@@ -82,7 +87,7 @@ impl Harness {
         }
         let engine = self.nodes.engine(NodeId(node));
         let (handles, cluster) = (engine.handles(), engine.cluster());
-        let store = Store { objects: Arc::new(self.bucket.clone()), is_directory: false };
+        let store = Store { objects: Arc::new(self.bucket.clone()), directory: None };
         let (archive, abort) =
             abortable(tidelog_archive::run(handles, cluster, OPTIONS, move |_| Ok(store.clone()))());
         // The set polls the archive only when it was woken.

@@ -84,6 +84,24 @@ fn chunk_that_was_never_released_does_not_stop_the_retention_by_size() {
     harness.check_log(1, description.bounds.start.0);
 }
 
+/// Regression: such a chunk was taken for the last one, so the log seemed to have all the bytes that were trimmed.
+#[test]
+fn chunk_that_was_never_released_does_not_hasten_the_retention_by_size() {
+    let options = tidelog::LogOptions::until_trimmed().local_retention_bytes(0).retention_bytes(100 << 10);
+    let mut harness = Harness::new(1, 1, options);
+    harness.append(600);
+    harness.wait(3);
+    let local_start = harness.local_start();
+    harness.bucket.state().fault = Fault::CorruptsUploads;
+    harness.append(120);
+    harness.wait(3);
+    harness.nodes.run(harness.log.trim(Offset(local_start))).unwrap();
+    harness.bucket.state().fault = Fault::None;
+    harness.wait(30);
+    assert!(harness.local_start() > local_start);
+    harness.check_log(1, local_start);
+}
+
 #[test]
 fn objects_are_deleted_only_after_the_delay_and_in_spite_of_restarts() {
     let mut harness = Harness::new(1, 1, tiered());

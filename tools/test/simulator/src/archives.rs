@@ -42,7 +42,7 @@ impl Archives {
     }
 
     pub(crate) fn start(&self, host: &mut ServiceHost) {
-        let store = Store { objects: self.bucket.objects(host.cluster(), 0), is_directory: false };
+        let store = Store { objects: self.bucket.objects(host.cluster(), 0), directory: None };
         let open_store = move |_: &str| Ok(store.clone());
         host.tasks.spawn(tidelog_archive::run(
             host.handles.clone(),
