@@ -599,7 +599,10 @@ impl LogPlan {
 
     pub(crate) fn create_command(&self, random: u64) -> Command {
         let name = self.name.clone();
-        let properties = self.properties.clone();
+        let mut properties = self.properties.clone();
+        if self.pauses_uploads() {
+            properties.insert(LocalRetention::PAUSED.into(), "true".into());
+        }
         Command::CreateTopic {
             log: self.id(random),
             name,
@@ -614,16 +617,12 @@ impl LogPlan {
     pub(crate) fn plan_tiering(&mut self, has_bucket: bool, now_ms: u64) -> Option<String> {
         let name = &self.name;
         let retention = LocalRetention::enforced(&self.properties)?;
-        if self.partitions.iter().any(|partition| partition.saved.carried.is_some()) {
-            // The carried set is imported last, and a partition with archived records would reject it.
-            self.properties.insert(LocalRetention::PAUSED.into(), "true".into());
-            return Some(format!(
-                "the log {name} has compacted records, so its uploads to the archive are paused. Resume them with \
-                 `tidelog log alter {name} --config {}=false`",
-                LocalRetention::PAUSED
-            ));
-        } else if !has_bucket {
+        if !has_bucket {
             return Some(format!("the log {name} is tiered, but this cluster has no bucket. {SET_BUCKET}"));
+        } else if self.pauses_uploads() {
+            return Some(format!(
+                "the log {name} has compacted records, and is not archived until they expire or are trimmed"
+            ));
         }
         for partition in self.partitions.iter_mut().filter(|partition| !partition.needs_state_machine) {
             let young_bytes = retention.age_ms.map(|age_ms| {
@@ -635,6 +634,14 @@ impl LogPlan {
             partition.local_bytes_max = local_bytes.map(|bytes| bytes.saturating_add(LOCAL_EXCESS_BYTES));
         }
         None
+    }
+
+    /// Whether the uploads of a tiered log must pause during its restore. A carried set is imported last, and a
+    /// partition with archived records would reject it.
+    pub(crate) fn pauses_uploads(&self) -> bool {
+        let is_uploading =
+            LocalRetention::enforced(&self.properties).is_some_and(|it| it != Default::default());
+        is_uploading && self.partitions.iter().any(|partition| partition.saved.carried.is_some())
     }
 
     pub(crate) fn is_tiered(&self) -> bool {

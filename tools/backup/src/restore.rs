@@ -33,7 +33,7 @@ use std::time::Duration;
 use tidelog_client::Client;
 use tidelog_client::errors::LogRejection;
 use tidelog_client::logs::{LogInfo, LogState};
-use tidelog_metadata::Command;
+use tidelog_metadata::{Command, LocalRetention};
 use tidelog_protocol::{Bounds, Operation};
 use tidelog_types::{
     Authority, LogName, Offset, Offsets, RecordHeader, RecoveryEpoch, ReplicatedMs, Suspended,
@@ -110,6 +110,9 @@ pub async fn restore(
         .await?
         .check_space(client, &nodes, &plan, options)
         .await?;
+    if options.ignore_space {
+        plan.logs.iter_mut().flat_map(|log| &mut log.partitions).for_each(|it| it.local_bytes_max = None);
+    }
     check_clocks(&nodes, &plan, options)?;
     check_files(store, &plan, progress).await?;
     let mut warnings = std::mem::take(&mut plan.warnings);
@@ -305,7 +308,8 @@ impl<'a> RestoreTarget<'a> {
             owner_commands.chain(saved_core.into_iter().flat_map(SavedCore::commands)),
         )
         .await?;
-        run_concurrently(REQUESTS_MAX, logs.iter().map(|log| self.open_log(log))).await?;
+        let openings = plan.logs.iter().zip(&logs).map(|(plan, log)| self.open_log(plan, log));
+        run_concurrently(REQUESTS_MAX, openings).await?;
         Ok(warnings.into_iter().flatten().next())
     }
 
@@ -348,15 +352,18 @@ impl<'a> RestoreTarget<'a> {
     }
 
     /// Lifts the suspension of a restored log, except for its retention, and waits until all of its partitions serve
-    /// requests.
-    async fn open_log(&self, log: &LogInfo) -> Result<()> {
-        let mut spec = log.spec();
-        let max_suspended =
-            if spec.settings.has_retention() { Suspended::Retention } else { Suspended::Nothing };
+    /// requests. If the restore has paused the log's uploads, they resume.
+    async fn open_log(&self, plan: &LogPlan, log: &LogInfo) -> Result<()> {
+        let mut settings = log.settings;
+        let mut properties = log.properties.clone();
+        if settings.is_restoring() && plan.pauses_uploads() {
+            properties.remove(LocalRetention::PAUSED);
+        }
+        let max_suspended = if settings.has_retention() { Suspended::Retention } else { Suspended::Nothing };
         // `Suspended` is ordered from `Nothing` to `Everything`, so this can only reduce the suspension.
-        spec.settings.suspended = spec.settings.suspended.min(max_suspended);
-        let opened =
-            self.execute_log_command(&log.name, Command::alter_log(log.id, Some(log.version), spec)).await?;
+        settings.suspended = settings.suspended.min(max_suspended);
+        let open = Command::AlterTopic { log: log.id, expected: log.version, settings, properties };
+        let opened = self.execute_log_command(&log.name, open).await?;
         opened.map(drop).ok_or_else(|| deleted_error(&log.name))
     }
 }
@@ -496,7 +503,7 @@ impl<'a> PartitionRestore<'a> {
             let delay = delays.next().ok_or_else(|| {
                 Error::Rejected(format!(
                     "{}: its records do not move to the archive. `tidelog health` shows why. Repeat the restore to \
-                     resume it",
+                     resume it, with --ignore-space if the disks can hold the whole log",
                     self.remote.subject
                 ))
             })?;

@@ -58,6 +58,20 @@ fn point_in_time_restore_undoes_a_trim_within_the_set() {
 }
 
 #[test]
+fn restore_resumes_the_uploads_that_it_has_paused_for_a_set() {
+    let mut cluster = start_cluster(1, 0, no_state_machines);
+    let destination = Destination::new();
+    let log = create_log(&mut cluster, "table", LogOptions::until_trimmed().local_retention_bytes(0));
+    append_batches(&mut cluster, &log, 4, 10);
+    compact(&mut cluster, &log, Index::ZERO);
+    destination.back_up(&mut cluster);
+    destination.restore(&mut cluster, single_log("table", "copy")).unwrap();
+    let logs = cluster.run(cluster.client().cluster().list_logs()).unwrap();
+    let restored = logs.iter().find(|log| log.name == "copy").unwrap();
+    assert_eq!(restored.local_retention().unwrap().bytes, Some(0));
+}
+
+#[test]
 fn restore_recovers_the_set_and_the_records_after_it() {
     let mut source = start_cluster(1, 0, no_state_machines);
     let destination = Destination::new();
