@@ -9,7 +9,7 @@ from commands import proxy, replace, tails
 from compaction import compacted_gaps, compaction, streams_restore
 from consumers import waiting_consumers
 from faults import cuts, hang, levels, mix, restarts, selftest, shards, stops, upgrade
-from fleet import brakes, hosts
+from fleet import holds, hosts
 from gray import gray
 from groups import consumer_protocol
 from handshakes import connections
@@ -28,4 +28,4 @@ from trust import trust
 
 WITH_TLS = [selftest, mix, cuts, stops, restarts, upgrade, hang, gray, levels, shards, replace, tails, members, backup, connections]
 WITH_CONTROL = [migration, logins, compaction, compacted_gaps, streams_restore, old_timestamps, consumer_protocol]
-rig.main(__doc__, [*WITH_TLS, proxy, remote_wal, pruning, backup_reads, tiering, tiering_speed, monitoring, storage, hosts, brakes, trust, kafka, kcat, python_example, clients, pipelines, suite, *WITH_CONTROL, waiting_consumers, together], WITH_TLS)
+rig.main(__doc__, [*WITH_TLS, proxy, remote_wal, pruning, backup_reads, tiering, tiering_speed, monitoring, storage, hosts, holds, trust, kafka, kcat, python_example, clients, pipelines, suite, *WITH_CONTROL, waiting_consumers, together], WITH_TLS)

@@ -138,7 +138,7 @@ async def hosts(rig, literally=False):
         require(out.split() == list(map(str, range(sent))), 'the sibling lacks records', number, err)
 
 
-async def brakes(rig):
+async def holds(rig):
     """Six nodes in three zones. Re-replication is held while a zone is partitioned or a node is in maintenance, and starts when maintenance ends."""
     await rig.start(partitions=6, shards=(1,) * 6, cuts=True, zone=lambda id: f'zone-{id % 3}')
     commands = rig.commands
