@@ -1,4 +1,4 @@
-"""The guards against regressions that docs/reference/benchmarks.md defines, and the table of their results."""
+"""The guards against regressions that docs/internals/performance.md defines, and the table of their results."""
 
 import copy
 import json

@@ -3,7 +3,7 @@
 //!
 //! The program measures no time, so it does not need an idle machine. It runs itself as a subprocess once for each
 //! benchmark case (a cluster and a workload) and tool: [`simulated`] runs under valgrind, and [`ring`] (real io_uring)
-//! under strace. "Cost, counted" in `docs/reference/benchmarks.md` defines the cases and the counts.
+//! under strace. "Cost, counted" in `docs/internals/performance.md` defines the cases and the counts.
 //!
 //! Users pass no argument, `--write` to update the figures, `--fleet` to count the cost of many shards and many
 //! nodes, or `--storage` to count the background I/O of retaining data. The other arguments are for the
