@@ -130,6 +130,8 @@ impl ReadHandler<'_> {
                         read,
                         invalid_token("the read token does not match the log, which has a different record at that position"),
                     );
+                } else if self.awaits_end_offset() {
+                    self.park(Condition::TokenCommitted, high_water.next().0, read);
                 } else {
                     self.read_at_index(read, index);
                 }
@@ -143,6 +145,14 @@ impl ReadHandler<'_> {
             }
             _ => self.start_round(read), // linearizable, the strictest level
         }
+    }
+
+    /// Whether the log has restarted after a snapshot point, and only its next entry will tell where the records end. A
+    /// reader would mistake the lower bound for the end, and miss its own write. Corruption has its own error.
+    fn awaits_end_offset(&self) -> bool {
+        let log = self.replica.log();
+        let high_water = self.replica.watermarks().high_water;
+        log.end_after(high_water).is_none() && !log.is_corrupt() && log.is_known(high_water)
     }
 
     /// Continues a read whose consistency level is satisfied. The read must reflect the entry at `index`.
@@ -843,12 +853,14 @@ impl ReadHandler<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::replica::testing::{CLIENT, CLOCK, ID, TestClients, TestWal, entry_range, follower, header};
+    use crate::replica::testing::{
+        CLIENT, CLOCK, ID, TestClients, TestWal, entry_range, follower, header, replica,
+    };
     use crate::request::{ReadToken, WaitPolicy};
-    use tidelog_consensus::Effects;
+    use tidelog_consensus::{Effects, RestoredState};
     use tidelog_types::{
-        Archived, BatchHead, Carried, CarriedSet, Control, EntryMeta, Prefix, RecordKind, RecoveryEpoch,
-        ReplicatedMs,
+        Archived, BatchHead, Carried, CarriedSet, Control, EntryMeta, Generation, Prefix, RecordKind,
+        RecoveryEpoch, ReplicatedMs,
     };
 
     const LONG_POLL: WaitPolicy = WaitPolicy { time: Duration::from_secs(1), until: Until::FirstRecord };
@@ -998,16 +1010,39 @@ mod tests {
         }
     }
 
-    /// Regression: after a snapshot point, the state is ahead of the entries, and a page went past its own bounds.
-    #[test]
-    fn archived_read_stops_at_the_end_of_the_replica() {
-        let replica = follower(|log| {
-            let prefix = Prefix::Archived(Archived { end: Offset(20), ..Archived::default() });
+    /// Returns a follower whose entry 11 has released the entries up to 4, and has archived the records before `end`.
+    fn follower_with_archived_records(end: Offset) -> Replica {
+        follower(|log| {
+            let prefix = Prefix::Archived(Archived { end, ..Archived::default() });
             let control = Control::LogStart { index: Index(5), offset: Offset::ZERO, prefix };
             let kind = RecordKind::LogStart;
             log.entry(&EntryMeta { kind, control, batch: BatchHead::NONE, ..header(11).meta() });
             log.high_water(Index(11));
-        });
+            log.low_water(Index(5));
+        })
+    }
+
+    /// Regression: the replica reported an end before the reader's own record, which was in the bucket.
+    #[test]
+    fn session_read_waits_for_the_entry_after_a_snapshot_point() {
+        let point = follower_with_archived_records(Offset(4)).snapshot_point(Index::ZERO).unwrap();
+        let mut log = RestoredState::new();
+        log.hard_state(Generation(1), None);
+        log.snapshot_point(point.start(), false, Some(&point.encode()));
+        let read = PendingRead {
+            from: Offset(2).into(),
+            ..PendingRead::new(CLOCK.now, CLIENT, session_at(3), WaitPolicy::NONE)
+        };
+        let mut fixture = Fixture::default();
+        fixture.with_handler_of(replica(3, log), |reader| reader.read(read));
+        let responses = fixture.clients.responses();
+        assert!(matches!(responses, [Err(RequestError::Ahead { requested: Index(5), .. })]), "{responses:?}");
+    }
+
+    /// Regression: after a snapshot point, the state is ahead of the entries, and a page went past its own bounds.
+    #[test]
+    fn archived_read_stops_at_the_end_of_the_replica() {
+        let replica = follower_with_archived_records(Offset(20));
         let read = PendingRead {
             from: Start::First,
             ..PendingRead::new(CLOCK.now, CLIENT, ConsistencyLevel::Local, WaitPolicy::NONE)
