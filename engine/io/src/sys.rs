@@ -159,23 +159,22 @@ pub fn monotonic() -> Monotonic {
 /// Maximum time for which a backend's shutdown waits for its operations in flight.
 pub(crate) const SHUTDOWN_TIMEOUT: core::time::Duration = core::time::Duration::from_secs(10);
 
+fn timespec(duration: core::time::Duration) -> libc::timespec {
+    let tv_sec = i64::try_from(duration.as_secs()).unwrap_or(i64::MAX);
+    libc::timespec { tv_sec, tv_nsec: duration.subsec_nanos().into() }
+}
+
 /// Waits up to `timeout` until `fd` is readable, and returns whether it is. A signal ends the wait early.
 pub(crate) fn is_readable(fd: std::os::fd::BorrowedFd<'_>, timeout: core::time::Duration) -> bool {
     let mut poll_fd = libc::pollfd { fd: fd.as_raw_fd(), events: libc::POLLIN, revents: 0 };
-    let time = libc::timespec {
-        tv_sec: libc::time_t::try_from(timeout.as_secs()).unwrap_or(libc::time_t::MAX),
-        tv_nsec: timeout.subsec_nanos().into(),
-    };
+    let time = timespec(timeout);
     // SAFETY: `poll_fd` and `time` live in this stack frame, which outlives the call.
     unsafe { libc::ppoll(&mut poll_fd, 1, &time, std::ptr::null()) > 0 }
 }
 
 /// Sleeps for `duration`. It is used for waits that have no descriptor to poll.
 pub(crate) fn pause(duration: core::time::Duration) {
-    let time = libc::timespec {
-        tv_sec: libc::time_t::try_from(duration.as_secs()).unwrap_or(libc::time_t::MAX),
-        tv_nsec: libc::c_long::from(duration.subsec_nanos()),
-    };
+    let time = timespec(duration);
     // SAFETY: no descriptors and no signal mask are passed; the time is only read.
     unsafe { libc::ppoll(ptr::null_mut(), 0, &time, ptr::null()) };
 }
@@ -538,8 +537,13 @@ pub(crate) unsafe fn discard(start: *mut u8, bytes: usize) {
     unsafe { libc::madvise(start.cast(), bytes - bytes % memory_page_bytes(), libc::MADV_DONTNEED) };
 }
 
+#[cfg(target_env = "gnu")]
+type Resource = libc::__rlimit_resource_t;
+#[cfg(not(target_env = "gnu"))]
+type Resource = libc::c_int;
+
 /// The soft and hard limit of a resource.
-pub(crate) fn limits(resource: libc::__rlimit_resource_t) -> Result<(u64, u64), Errno> {
+pub(crate) fn limits(resource: Resource) -> Result<(u64, u64), Errno> {
     let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
     // SAFETY: `limit` is valid for writing during the call.
     check(unsafe { libc::getrlimit(resource, &mut limit) })?;
