@@ -12,14 +12,11 @@ import sys
 from pathlib import Path
 
 import seccomp
+from namespaces import add_network_namespace, sh
 
 SERVICES = json.loads(Path('compose.json').read_text())['services']
 CONTAINERFILE = (Path(__file__).parent.parent / 'Containerfile').resolve()
 IMAGE = dict(re.findall(r'^(USER|WORKDIR|ENTRYPOINT) (.*)', CONTAINERFILE.read_text(), re.M))
-
-
-def sh(command):
-    return subprocess.run(['sh', '-ec', command], check=True, stdout=subprocess.PIPE, text=True).stdout
 
 
 def forbid_io_uring():
@@ -103,8 +100,7 @@ def main(program):
         ip link set lo up; ip link add services up type bridge""")
     for name, service in SERVICES.items():
         assert Path(service['build']['context'], service['build']['dockerfile']).resolve() == CONTAINERFILE
-        sh(f"""ip netns add {name}; ip link add {name} up master services type veth peer eth0 netns {name}
-            ip -n {name} link set eth0 up; ip -n {name} link set lo up""")
+        add_network_namespace(name, 'services')
 
     print('-- empty volumes form a cluster, whose brokers are reachable from the host and from a service')
     running = up('192.0.2')

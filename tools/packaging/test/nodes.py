@@ -1,12 +1,8 @@
 """Runs installed nodes as the unit and the StatefulSet describe them. `run` calls this in its namespaces."""
-import configparser
 import errno
 import json
 import os
-import pwd
-import re
 import shutil
-import socket
 import subprocess
 import sys
 import time
@@ -15,12 +11,10 @@ from pathlib import Path
 
 import seccomp
 import yaml
+from namespaces import add_network_namespace, sh
+from units import Unit, notify_socket, wait_for_notification
 
 PACKAGING = Path(__file__).parent.parent
-
-
-def sh(command):
-    return subprocess.run(['sh', '-ec', command], check=True, stdout=subprocess.PIPE, text=True).stdout
 
 
 def status(url):
@@ -68,21 +62,15 @@ def syscalls(group):
 
 def service():
     """The unit's command, under its user and its filter, reports that it is ready and feeds the watchdog."""
-    unit = configparser.ConfigParser()
-    unit.read('/lib/systemd/system/tidelog.service')
-    unit = unit['Service']
-    user = pwd.getpwnam(unit['User'])
-    profile = {'defaultErrnoRet': errno.EPERM, 'syscalls': [{'names': set(syscalls(unit['SystemCallFilter']))}]}
-    manager = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
-    manager.bind('/run/notify')
-    manager.settimeout(60)
-    os.chmod('/run/notify', 0o666)
+    unit = Unit('tidelog')
+    user = unit.user()
+    profile = {'defaultErrnoRet': errno.EPERM, 'syscalls': [{'names': set(syscalls(unit.value('SystemCallFilter')))}]}
+    manager = notify_socket()
     env = {'NOTIFY_SOCKET': '/run/notify', 'WATCHDOG_USEC': '4000000', 'TIDELOG_IO_BACKEND': 'uring', 'TIDELOG_LOG': 'warn'}
-    node = subprocess.Popen(f"export WATCHDOG_PID=$$; exec {unit['ExecStart']}", shell=True, cwd='/', env=env,
+    node = subprocess.Popen(f"export WATCHDOG_PID=$$; exec {unit.value('ExecStart')}", shell=True, cwd='/', env=env,
                             preexec_fn=lambda: confine(profile, user.pw_uid, user.pw_gid))
     for message in b'READY=1', b'WATCHDOG=1':
-        while message not in manager.recv(4096):
-            pass
+        wait_for_notification(manager, message)
     wait_for('http://127.0.0.1:7180/readyz')
     assert sh('export TIDELOG_CLUSTER=127.0.0.1:7101; echo one | tidelog append >&2; tidelog read') == 'one\n'
     backup_service()
@@ -90,18 +78,9 @@ def service():
 
 
 def backup_service():
-    """The unit's commands work under its user, with the files of docs/operations/install.md."""
-    unit, page = Path('/lib/systemd/system/tidelog-backup.service').read_text(), (PACKAGING / '../../docs/operations/install.md').read_text()
-
-    def values(key):
-        return re.findall(f'^{key}=(.*)', unit, re.M)
-
-    env = dict(line.split('=', 1) for line in values('Environment') + re.findall('^ *(TIDELOG_TLS_.*)', page, re.M))
-    env |= {'TIDELOG_CLUSTER': '127.0.0.1:7101', 'DESTINATION': '/var/tmp/backups'}
-    user = pwd.getpwnam(*values('User'))
-    for command in values('ExecStart'):
-        subprocess.run(command, shell=True, check=True, cwd='/', env=env, user=user.pw_uid, group=user.pw_gid, extra_groups=[])
-    assert '1 record' in sh('tidelog backup verify --from /var/tmp/backups')
+    """The unit's commands work under its user, with the files of docs/operations/production.md."""
+    Unit('tidelog-backup').start(TIDELOG_CLUSTER='127.0.0.1:7101')
+    assert '1 record' in sh('tidelog backup verify --from /var/backups/tidelog')
 
 
 MANIFEST = {part['kind']: part for part in yaml.safe_load_all((PACKAGING / 'kubernetes.yaml').read_text())}
@@ -125,7 +104,7 @@ def start(number, **env):
     for mount in (mount for mount in CONTAINER['volumeMounts'] if mount['name'] == 'tls'):
         file = mount.get('subPath') or mount['subPathExpr'].replace('$(POD)', env['POD'])
         script += f"cp -p secret/{file} {mount['mountPath']}; "
-    script += 'exec python3 "$0" container'
+    script += 'exec python3 -B "$0" container'
     return subprocess.Popen(['ip', 'netns', 'exec', f'pod{number}', 'sh', '-ec', script, __file__],
                             env={'PATH': os.environ['PATH']} | environment(CONTAINER) | env, stdout=subprocess.DEVNULL)
 
@@ -155,8 +134,8 @@ def pods():
     sh(f'install -D -m {mode:o} -g {group} -t secret pki/ca.pem')
     for n in range(4):
         sh(f'for end in pem key; do install -m {mode:o} -g {group} pki/node-{n + 1}.$end secret/tidelog-{n}.$end; done')
-        sh(f"""ip netns add pod{n}; ip link add pod{n} up master pods type veth peer eth0 netns pod{n}
-            ip -n pod{n} address add 192.0.2.{n + 1}/24 dev eth0; ip -n pod{n} link set eth0 up; ip -n pod{n} link set lo up
+        add_network_namespace(f'pod{n}', 'pods')
+        sh(f"""ip -n pod{n} address add 192.0.2.{n + 1}/24 dev eth0
             echo 192.0.2.{n + 1} tidelog-{n}.tidelog tidelog-{n}.tidelog.test.svc >>/etc/hosts""")
     nodes = [start(n, BOOTSTRAP='true') for n in range(3)]
     for n in range(3):
