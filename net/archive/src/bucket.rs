@@ -113,7 +113,16 @@ impl Bucket<'_> {
     async fn identify(&mut self) -> Result<(), Failure> {
         let random = self.node.cluster.backend().clock().unique_id();
         let identity = format!("{} {}\n", self.cluster_id, (random ^ random >> 64) as u64);
+        // The objects are listed first, because another node may identify the bucket and upload meanwhile.
+        let has_objects = !self.partitions().await?.is_empty();
         if self.read_identity().await?.is_none() {
+            // Partition ids repeat between clusters, so foreign chunks would pass for this cluster's.
+            if has_objects {
+                return Err(self.failure(&format!(
+                    "has objects but no identity file {IDENTITY_FILE}, so they may be another cluster's. Choose an \
+                     empty bucket or prefix"
+                )));
+            }
             self.create(&IDENTITY_FILE.into(), identity.into()).await?;
         }
         let id =

@@ -98,8 +98,11 @@ impl Turn<'_> {
             return Err("it has a state machine, which needs all its records on the nodes".into());
         } else if due.is_empty() {
             return Ok(policy.time_left(&local).unwrap_or(Duration::MAX));
-        } else if description.compaction.set.is_some() {
-            return Err("its first records were compacted, and must expire or be trimmed first".into());
+        } else if let Some(set) = description.compaction.set {
+            let end = set.end;
+            return Err(format!(
+                "its records before offset {end} were compacted, and must expire or be trimmed"
+            ));
         } else if let Some(failure) = self.reader.failure_in(self.id) {
             return Err(failure);
         }

@@ -117,6 +117,17 @@ fn bucket_that_is_emptied_or_foreign_is_not_used() {
     }
 }
 
+/// Regression: a cluster adopted the objects of another one, and returned their records as its own.
+#[test]
+fn bucket_with_objects_but_no_identity_is_not_adopted() {
+    let mut harness = with_archived_records();
+    harness.nodes.run(harness.cluster.set_archive(None)).unwrap();
+    immediately(harness.bucket.objects.delete(&"tidelog-archive".into())).unwrap();
+    harness.nodes.run(harness.cluster.set_archive(Some("s3://bucket"))).unwrap();
+    expect_no_release(&mut harness, "has objects but no identity file");
+    expect_unavailable(harness.read_page(1, 0));
+}
+
 #[test]
 fn corrupt_or_missing_chunk_is_unavailable_until_it_is_restored_or_trimmed() {
     for cause in ["is corrupt", "is missing"] {
