@@ -130,8 +130,6 @@ impl ReadHandler<'_> {
                         read,
                         invalid_token("the read token does not match the log, which has a different record at that position"),
                     );
-                } else if self.awaits_end_offset() {
-                    self.park(Condition::TokenCommitted, high_water.next().0, read);
                 } else {
                     self.read_at_index(read, index);
                 }
@@ -148,11 +146,11 @@ impl ReadHandler<'_> {
     }
 
     /// Whether the log has restarted after a snapshot point, and only its next entry will tell where the records end. A
-    /// reader would mistake the lower bound for the end, and miss its own write. Corruption has its own error.
+    /// reader would mistake the lower bound for the end, and miss records. Corruption has its own error.
     fn awaits_end_offset(&self) -> bool {
         let log = self.replica.log();
         let high_water = self.replica.watermarks().high_water;
-        log.end_after(high_water).is_none() && !log.is_corrupt() && log.is_known(high_water)
+        log.end_after(high_water).is_none() && !log.is_corrupt() && log.unknown_from(high_water).is_none()
     }
 
     /// Continues a read whose consistency level is satisfied. The read must reflect the entry at `index`.
@@ -167,6 +165,9 @@ impl ReadHandler<'_> {
                 self.park(Condition::Applied, index.0, read);
             }
             Until::Applied | Until::NonEmptyResult => self.respond_applied(read),
+            _ if index > Index::ZERO && self.awaits_end_offset() => {
+                self.park(Condition::TokenCommitted, marks.high_water.next().0, read);
+            }
             _ => {
                 if let Some((read, _)) = self.locate(read) {
                     self.schedule(read);
@@ -1022,21 +1023,28 @@ mod tests {
         })
     }
 
-    /// Regression: the replica reported an end before the reader's own record, which was in the bucket.
+    /// Regression: the replica reported an end before acknowledged records, which were in the bucket.
     #[test]
-    fn session_read_waits_for_the_entry_after_a_snapshot_point() {
+    fn consistent_read_waits_for_the_entry_after_a_snapshot_point() {
         let point = follower_with_archived_records(Offset(4)).snapshot_point(Index::ZERO).unwrap();
-        let mut log = RestoredState::new();
-        log.hard_state(Generation(1), None);
-        log.snapshot_point(point.start(), false, Some(&point.encode()));
-        let read = PendingRead {
+        let restarted_replica = || {
+            let mut log = RestoredState::new();
+            log.hard_state(Generation(1), None);
+            log.snapshot_point(point.start(), false, Some(&point.encode()));
+            replica(3, log)
+        };
+        let read = |consistency| PendingRead {
             from: Offset(2).into(),
-            ..PendingRead::new(CLOCK.now, CLIENT, session_at(3), WaitPolicy::NONE)
+            ..PendingRead::new(CLOCK.now, CLIENT, consistency, WaitPolicy::NONE)
         };
         let mut fixture = Fixture::default();
-        fixture.with_handler_of(replica(3, log), |reader| reader.read(read));
-        let responses = fixture.clients.responses();
-        assert!(matches!(responses, [Err(RequestError::Ahead { requested: Index(5), .. })]), "{responses:?}");
+        fixture.with_handler_of(restarted_replica(), |reader| reader.read(read(session_at(3))));
+        // The snapshot point has passed the read index for which this read was waiting.
+        fixture.with_handler_of(restarted_replica(), |reader| {
+            reader.resume_after_round(read(ConsistencyLevel::Linearizable), ReadOutcome::At(Index(3)))
+        });
+        let ahead = Err(RequestError::Ahead { requested: Index(5), high_water: Index(4) });
+        assert_eq!(fixture.clients.responses(), [ahead.clone(), ahead]);
     }
 
     /// Regression: after a snapshot point, the state is ahead of the entries, and a page went past its own bounds.
