@@ -147,7 +147,13 @@ impl ReadHandler<'_> {
 
     /// Whether the log has restarted after a snapshot point, and only its next entry will tell where the records end. A
     /// reader would mistake the lower bound for the end, and miss records. Corruption has its own error.
-    fn awaits_end_offset(&self) -> bool {
+    fn awaits_end_offset(&self, read: &PendingRead) -> bool {
+        // A state machine knows its own end.
+        if matches!(read.wait_condition, Until::Applied | Until::NonEmptyResult)
+            && self.applier.machine().is_some()
+        {
+            return false;
+        }
         let log = self.replica.log();
         let high_water = self.replica.watermarks().high_water;
         log.end_after(high_water).is_none() && !log.is_corrupt() && log.unknown_from(high_water).is_none()
@@ -161,13 +167,13 @@ impl ReadHandler<'_> {
             _ if self.replica.state().is_restoring() && !is_from_archive(&read) => {
                 self.clients.respond_to_readers(read, Err(restoring_error()))
             }
+            _ if index > Index::ZERO && self.awaits_end_offset(&read) => {
+                self.park(Condition::TokenCommitted, marks.high_water.next().0, read);
+            }
             Until::Applied | Until::NonEmptyResult if marks.applied < index => {
                 self.park(Condition::Applied, index.0, read);
             }
             Until::Applied | Until::NonEmptyResult => self.respond_applied(read),
-            _ if index > Index::ZERO && self.awaits_end_offset() => {
-                self.park(Condition::TokenCommitted, marks.high_water.next().0, read);
-            }
             _ => {
                 if let Some((read, _)) = self.locate(read) {
                     self.schedule(read);
@@ -1043,8 +1049,10 @@ mod tests {
         fixture.with_handler_of(restarted_replica(), |reader| {
             reader.resume_after_round(read(ConsistencyLevel::Linearizable), ReadOutcome::At(Index(3)))
         });
+        let barrier = PendingRead { wait_condition: Until::Applied, ..read(session_at(3)) };
+        fixture.with_handler_of(restarted_replica(), |reader| reader.read(barrier));
         let ahead = Err(RequestError::Ahead { requested: Index(5), high_water: Index(4) });
-        assert_eq!(fixture.clients.responses(), [ahead.clone(), ahead]);
+        assert_eq!(fixture.clients.responses(), [ahead.clone(), ahead.clone(), ahead]);
     }
 
     /// Regression: after a snapshot point, the state is ahead of the entries, and a page went past its own bounds.
