@@ -1,7 +1,7 @@
 //! [`Cache`]: the frames that were downloaded recently, and the credit for reading ahead.
 //!
-//! A client requests several ranges at once, not always in order, and skips the records that an earlier page happened to
-//! include. So the cache does not follow readers, and cannot tell when a download is no longer needed. Any read may use
+//! A client requests several ranges at once, not always in order, and skips the records that an earlier page has
+//! included. So the cache does not follow readers, and cannot tell when a download is no longer needed. Any read may use
 //! any download, and the least recently used one makes room for the next.
 //!
 //! A partition earns credit for four thirds of the bytes that it returns, and pays for every download. Reading ahead

@@ -51,8 +51,8 @@ pub(super) fn fit_to_deadline(request: &Request, route: RouteKey, time_left: Dur
     Some(fitted)
 }
 
-/// Lets a follower serve a read of records that the leader cannot read, for example because only the leader has no access
-/// to the bucket. A follower redirects a linearizable read unless it may wait for the leader's read index.
+/// Lets a follower serve a read of records that the leader cannot read, for example because only the leader has no
+/// access to the bucket. A follower redirects a linearizable read unless it may wait for the leader's read index.
 pub(super) fn allow_follower(request: &mut Request) {
     if !is_waitable_read(request)
         && let Request::Read(Read::Records { wait_policy, .. }) = request
