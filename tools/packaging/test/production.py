@@ -67,7 +67,7 @@ class Machine:
         return output
 
     def print_logs(self):
-        for log in Path(f'/proc/{self.process.pid}/root/run').glob('*.log'):
+        for log in Path('/proc', str(self.process.pid), 'root', 'run').glob('*.log'):
             print(f'-- the end of {log.name} on {self.name}', *log.read_text().splitlines()[-20:], sep='\n')
 
 
