@@ -186,6 +186,10 @@ pub struct Description {
     #[doc(hidden)]
     #[serde(skip)]
     pub cycle_room_bytes: u64,
+    /// A lower bound on the size that `bytes` estimates. Like `time`, it is not sent over the network.
+    #[doc(hidden)]
+    #[serde(skip)]
+    pub bytes_min: u64,
     /// The open sessions of Kafka producers, ordered by key. Like `time`, they are not sent over the network.
     #[doc(hidden)]
     #[serde(skip)]

@@ -94,6 +94,7 @@ impl Policy {
 pub(crate) struct Expiry {
     pub(crate) settings: LogSettings,
     pub(crate) now: ReplicatedMs,
+    /// A lower bound on the size of the local records. An estimate could make chunks expire too early.
     pub(crate) local_bytes: u64,
 }
 

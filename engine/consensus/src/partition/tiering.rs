@@ -64,7 +64,7 @@ impl TieringRules<'_> {
         require(before <= state.local_start(), "the records are not archived")?;
         let is_too_old =
             settings.retention_age_ms.is_some_and(|age| request.newest.0.saturating_add(age.get()) <= now.0);
-        let retained_bytes = request.remaining_bytes.saturating_add(self.0.record_bytes_from(before));
+        let retained_bytes = request.remaining_bytes.saturating_add(self.0.record_bytes_at_least());
         let is_too_large = settings.retention_bytes.is_some_and(|bytes| retained_bytes >= bytes.get());
         require(is_too_old || is_too_large, "the records have not expired")?;
         let mut log_start = rules.log_start(rules.first_needed(offset, Index::ZERO), offset);

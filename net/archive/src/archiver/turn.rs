@@ -213,8 +213,8 @@ impl Turn<'_> {
         now: ReplicatedMs,
         memory: &mut Memory,
     ) -> Result<Duration, Failure> {
-        let Description { bounds, bytes, settings, settings_version, .. } = *description;
-        let expiry = Expiry { settings, now, local_bytes: bytes };
+        let Description { bounds, bytes_min, settings, settings_version, .. } = *description;
+        let expiry = Expiry { settings, now, local_bytes: bytes_min };
         let Some(archived) = description.archived.filter(|_| expiry.is_enforced()) else {
             return Ok(Duration::MAX);
         };

@@ -81,9 +81,9 @@ impl Log {
         }
     }
 
-    /// A lower bound on the stored bytes of all local records, which a quota limits.
+    /// A lower bound on the stored bytes of all local records, for quotas and retention.
     #[inline]
-    pub(crate) fn record_bytes_at_least(&self) -> u64 {
+    pub fn record_bytes_at_least(&self) -> u64 {
         let state = self.newest_state();
         let (first, set_bytes) =
             state.carried().map_or((state.local_start(), 0), |set| (set.end, set.bytes.get()));

@@ -87,3 +87,16 @@ fn expiry_needs_the_retention_and_stops_at_cursors() {
     log.request_receipt(expire(10, 900)).unwrap();
     assert_eq!(log.tiers(), [5, 10, 20, 900]);
 }
+
+/// Regression: the size of the local records was estimated from their offsets, and the estimate was too high.
+#[test]
+fn expiry_by_size_does_not_overestimate_the_local_records() {
+    let mut log =
+        Partition::new(LogSettings { retention_bytes: NonZeroU64::new(1000), ..LogSettings::default() });
+    (0..20).for_each(|_| _ = log.request_receipt(simple_append(1)).unwrap());
+    // The only local entry has 256 bytes, but nearly all records since the last sample of the log's size.
+    log.request_receipt(simple_append(1000)).unwrap();
+    log.request_receipt(offload(Offset(0), 20, 1)).unwrap();
+    assert!(log.replica.log().record_bytes_from(Offset(20)) > 1000);
+    log.expect_tiering_rejection(expire(20, 0));
+}

@@ -92,6 +92,7 @@ impl AwaitedReply {
                     leader: replica.member().node,
                     bounds: committed_bounds(replica),
                     bytes: log.record_bytes_from(state.start()),
+                    bytes_min: log.record_bytes_at_least(),
                     settings: state.settings(),
                     settings_version: state.settings_version().unwrap_or(0),
                     writer_token: state.writer(),
