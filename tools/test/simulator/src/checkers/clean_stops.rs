@@ -7,8 +7,7 @@ use tidelog_sim::World;
 
 /// Checks the end mark and the last checkpoint of a WAL that was closed after a long epoch, with enough space.
 pub(super) fn check(world: &World, shard: NodeShard, disk: &DiskChecker) -> CheckResult {
-    let batches = Vec::from_iter(disk.batches().iter().filter(|batch| batch.epoch == disk.epoch()));
-    let Some(last_needed) = batches.iter().rfind(|batch| batch.is_needed) else { return Ok(()) };
+    let Some(last_needed) = disk.last_needed else { return Ok(()) };
     let files = wal_reader::files_of(world, shard.0, shard.1);
     let marks = files.iter().filter_map(|(path, _)| path.rsplit_once("/end-")?.1.rsplit_once('-'));
     let mark = marks.filter_map(|(_, lsn)| u64::from_str_radix(lsn, 16).ok()).max().unwrap_or(0);
@@ -19,7 +18,8 @@ pub(super) fn check(world: &World, shard: NodeShard, disk: &DiskChecker) -> Chec
         )
     })?;
     // The next recovery must have nothing to replay.
-    let last_checkpoint = batches.iter().rev().find_map(|batch| batch.checkpoint);
+    let batches = disk.batches().iter().filter(|batch| batch.epoch == disk.epoch());
+    let last_checkpoint = batches.rev().find_map(|batch| batch.checkpoint);
     ensure(18, last_checkpoint.is_none_or(|position| position >= last_needed.end), || {
         format!("the WAL {shard:?} was closed without a checkpoint after {last_needed:x?}")
     })

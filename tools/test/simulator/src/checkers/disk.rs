@@ -54,6 +54,8 @@ pub(crate) struct DiskChecker {
     written: Vec<WrittenRecord>,
     /// The batches of the WAL, in order.
     batches: Vec<BatchLocation>,
+    /// The last batch of this epoch that is needed, even if its segment has been released since.
+    pub(crate) last_needed: Option<BatchLocation>,
     /// The LSN below which batches are known durable, according to the batch headers of the newest epoch.
     known_durable_lsn: u64,
     /// The LSNs of the batches that end the two checkpoints which the newest batch references.
@@ -355,7 +357,9 @@ impl DiskChecker {
             (self.last_lsn, self.next_lsn) = (batch.lsn, batch.end);
             self.known_durable_lsn = self.known_durable_lsn.max(batch.durable);
             self.checkpoint_refs = batch.checkpoint_lsns;
-            self.batches.push(BatchLocation::of(&batch));
+            let location = BatchLocation::of(&batch);
+            self.batches.push(location);
+            self.last_needed = Some(location).filter(|location| location.is_needed).or(self.last_needed);
             let mut remaining_copies = 0;
             for record in batch.records {
                 let moved = remaining_copies > 0 && record.kind < kind::FIRST_CONTROL;
@@ -516,6 +520,7 @@ impl DiskChecker {
             self.batches.retain(|location| location.epoch != discarded_epoch);
         }
         self.epoch = epoch;
+        self.last_needed = None;
         self.out_of_order.clear();
         self.sorted.on_reopen();
         (self.last_lsn, self.next_lsn) = (NO_BATCH, lsn);
