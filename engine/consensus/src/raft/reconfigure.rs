@@ -34,7 +34,7 @@ impl<S: DerivedState> Raft<S> {
     }
 
     /// Returns the configuration in force at `index`, or `None` if it is unknown or no longer retained.
-    pub(super) fn configuration_at(&self, index: Index) -> Option<ConfigurationEntry> {
+    pub fn configuration_at(&self, index: Index) -> Option<ConfigurationEntry> {
         self.log().configurations().at(index, self.membership.initial())
     }
 

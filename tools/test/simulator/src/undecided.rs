@@ -67,9 +67,12 @@ fn first_entry_in_doubt(candidate: &Replica, replicas: &[&Replica]) -> Option<Po
             |replica: &&&Replica| !replica.log().denies(entry) && replica.watermarks().high_water >= index;
         let is_unknown_to_all =
             !replicas.iter().any(|replica| has_intact(replica, entry) || knows_committed(&replica));
+        // The voters as of the entry may have committed it before a later change (seed 91052).
+        let voters = candidate.configuration_at(index).map(|(_, configuration)| Members::of(&configuration));
+        let voters = voters.unwrap_or_else(|| Members::of(candidate.configuration()));
         if is_unknown_to_all
             && !is_torn_tail(candidate, entry, replicas)
-            && !Members::of(candidate.configuration()).is_blocking_set(&|member| denials.contains(member))
+            && !voters.is_blocking_set(&|member| denials.contains(member))
         {
             return Some(entry);
         }
