@@ -35,7 +35,9 @@ pub mod engine {
     pub use crate::api::engine::{CommandSender, Handles, command_channel, connect_shards};
     pub use crate::api::opening::{Prepared, prepare, prepare_without_network};
     pub use crate::api::service::Service;
-    pub use crate::mailbox::archive::{ArchiveRead, ArchiveReads, ArchiveRequest, ArchivedPage};
+    pub use crate::mailbox::archive::{
+        ArchiveRead, ArchiveReads, ArchiveRequest, ArchivedPage, BucketAccess,
+    };
     pub use crate::mailbox::forwarder::{Connect, NodeClient};
     pub use crate::mailbox::handle_counters::Caller;
     pub use crate::mailbox::lifecycle::CatalogView;

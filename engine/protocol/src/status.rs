@@ -373,7 +373,7 @@ pub struct PartitionStatus {
     pub leader: Option<NodeId>,
     /// The cause of the last leadership transfer that this replica has begun since its node started: `requested`,
     /// `shutdown`, `removal`, `disk_stalled`, `disk_lagging`, `disk_full`, `drained`, `state_machine`, `log_only`,
-    /// `cut_link` or `balancing`.
+    /// `no_bucket`, `cut_link` or `balancing`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_transfer: Option<String>,
     /// The replica's generation.

@@ -7,6 +7,7 @@
 //! A request may lose its response, and may take effect at any later time. It is not retried here.
 
 use crate::Failure;
+use crate::access::AccessMonitor;
 use crate::chunk::Chunk;
 use crate::node::{LocalNode, REQUEST_TIMEOUT, count};
 use crate::store::{Store, describe};
@@ -26,9 +27,8 @@ use tidelog_types::{Offset, PartitionId};
 const IDENTITY_FILE: &str = "tidelog-archive";
 /// The maximum size of an object that is not a chunk.
 const NOTE_BYTES_MAX: u64 = 256;
-/// The interval between two checks of a working bucket, and of a failing one.
-const CHECK_INTERVAL: Duration = Duration::from_secs(10);
-const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// A failing bucket is checked this many times as often as a working one.
+const RECHECKS_PER_INTERVAL: u32 = 10;
 
 pub(crate) fn chunk_path(partition: PartitionId, chunk: &Chunk) -> Path {
     Path::from(format!("{}/{}", partition.0, chunk.name()))
@@ -41,13 +41,13 @@ pub(crate) struct Buckets<'a> {
     node: &'a LocalNode,
     open_store: OpenStore,
     current: RefCell<Option<Rc<Bucket<'a>>>>,
-    /// The number of checks in a row that have failed, and the last reason.
-    failures: RefCell<(u32, Failure)>,
+    access: RefCell<AccessMonitor>,
 }
 
 impl<'a> Buckets<'a> {
     pub(crate) fn new(node: &'a LocalNode, open_store: OpenStore) -> Buckets<'a> {
-        Buckets { node, open_store, current: RefCell::default(), failures: RefCell::default() }
+        let access = AccessMonitor::new(node.options.check_interval).into();
+        Buckets { node, open_store, current: RefCell::default(), access }
     }
 
     /// Checks the bucket regularly, so that a fault is reported before any record needs it. Never returns.
@@ -55,27 +55,22 @@ impl<'a> Buckets<'a> {
         loop {
             let setting = self.node.catalog().archive().cloned();
             let check = async { self.get().await?.check_identity().await };
-            match if setting.is_some() { check.await } else { Ok(()) } {
-                Ok(()) => self.failures.borrow_mut().0 = 0,
-                Err(failure) => {
-                    _ = self.failures.replace_with(|(count, _)| (count.saturating_add(1), failure))
-                }
-            }
-            let next_check_at = self.node.now().after(CHECK_INTERVAL);
+            let result = if setting.is_some() { check.await } else { Ok(()) };
+            self.node.handles.set_bucket_access(self.access.borrow_mut().record(result, self.node.now()));
+            let interval = self.node.options.check_interval;
+            let next_check_at = self.node.now().after(interval);
             loop {
-                self.node.sleep(RECHECK_INTERVAL).await;
+                self.node.sleep(interval / RECHECKS_PER_INTERVAL).await;
                 let is_changed = self.node.catalog().archive() != setting.as_ref();
-                if is_changed || self.failures.borrow().0 > 0 || self.node.now() >= next_check_at {
+                if is_changed || self.access.borrow().has_failed() || self.node.now() >= next_check_at {
                     break;
                 }
             }
         }
     }
 
-    /// One failed request is normal, so only the second is reported.
     pub(crate) fn problem(&self) -> Option<String> {
-        let (count, failure) = &*self.failures.borrow();
-        (*count > 1).then(|| failure.clone())
+        self.access.borrow().problem()
     }
 
     pub(crate) async fn get(&self) -> Result<Rc<Bucket<'a>>, Failure> {

@@ -24,6 +24,7 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
+mod access;
 mod archiver;
 mod bucket;
 mod chunk;
@@ -96,12 +97,19 @@ pub struct Options {
     pub listing_len: usize,
     /// How long an object stays after its records were removed from the log.
     pub deletion_delay: Duration,
+    /// The interval between two checks of a working bucket.
+    pub check_interval: Duration,
 }
 
 impl Default for Options {
     fn default() -> Options {
-        let deletion_delay = Duration::from_secs(24 * 3600);
-        Options { chunk_bytes: 8 << 20, frame_bytes: 128 << 10, listing_len: 256, deletion_delay }
+        Options {
+            chunk_bytes: 8 << 20,
+            frame_bytes: 128 << 10,
+            listing_len: 256,
+            deletion_delay: Duration::from_secs(24 * 3600),
+            check_interval: Duration::from_secs(10),
+        }
     }
 }
 
@@ -115,6 +123,7 @@ pub fn run(
     open_store: impl Fn(&str) -> Result<Store, String> + Send + 'static,
 ) -> impl FnOnce() -> LocalBoxFuture<'static, ()> + Send {
     let reads = handles.archive_reads();
+    handles.set_bucket_access(Default::default());
     handles.publish_archive_report(ArchiveReport::default());
     move || {
         Box::pin(async move {

@@ -119,7 +119,8 @@ impl<S: DerivedState> Raft<S> {
         // Fit replicas campaign first, because they can serve immediately. The others are only delayed: a stalled disk
         // may be merely slow, and its replica may have the only log that can win. If the disk hangs instead, the
         // replica's own vote never becomes durable, so it cannot win.
-        let is_fit = Fitness::of_replica(self.log(), &self.environment) == Fitness::Fit && !self.has_gap();
+        let is_fit =
+            Fitness::of_replica(self.log(), &self.environment) <= Fitness::NoBucket && !self.has_gap();
         if !is_fit && !self.is_sole_member() && self.timer.defer_campaign(clock.now, timeout) {
             return;
         }

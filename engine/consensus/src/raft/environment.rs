@@ -24,4 +24,6 @@ pub struct Environment {
     /// Whether the partition feeds a state machine on other nodes, but not on this one. Those state machines may need
     /// every entry that this log retains, so a snapshot point from this replica never skips one.
     pub is_log_only: bool,
+    /// Whether the partition is tiered, and this node cannot use the cluster's bucket. Set it before a tick.
+    pub is_missing_bucket: bool,
 }

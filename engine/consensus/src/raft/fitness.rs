@@ -18,6 +18,9 @@ pub enum Fitness {
     /// Nothing speaks against this replica.
     #[default]
     Fit,
+    /// The partition is tiered, and its node cannot use the bucket, so uploads and reads of archived records would
+    /// wait. An outage of the bucket puts all replicas at this level, which then must not be worse than being fit.
+    NoBucket,
     /// Its node does not run the partition's state machine, so appends would get no results.
     LogOnly,
     /// Its disk has stalled or lagged recently.
@@ -42,9 +45,13 @@ impl Fitness {
         }
     }
 
-    /// The fitness of a replica as far as its log and its state machine determine it.
+    /// The fitness of a replica as far as its records and its state machine determine it.
     pub(super) fn of_contents<S: DerivedState>(log: &RaftLog<S>, environment: &Environment) -> Fitness {
-        environment.machine_fitness.max(if log.is_corrupt() { Fitness::Behind } else { Fitness::Fit })
+        environment.machine_fitness.max(match () {
+            () if log.is_corrupt() => Fitness::Behind,
+            () if environment.is_missing_bucket => Fitness::NoBucket,
+            () => Fitness::Fit,
+        })
     }
 
     /// The fitness of the local replica.
@@ -75,6 +82,8 @@ pub enum TransferCause {
     StateMachine,
     /// The leader's node does not run the partition's state machine.
     LogOnly,
+    /// The partition is tiered, and the leader's node cannot use the bucket.
+    NoBucket,
     /// The leader cannot reach a node that the target reaches.
     CutLink,
     /// The target is the partition's preferred leader.
@@ -88,13 +97,14 @@ impl TransferCause {
     /// fitter voter, so no constant fault can make the leadership circulate.
     pub(super) fn accepts(self, leader: Fitness, target: Fitness) -> bool {
         use TransferCause::{
-            Balancing, CutLink, DiskFull, DiskLagging, DiskStalled, Drained, LogOnly, Removal, Requested,
-            Shutdown, StateMachine,
+            Balancing, CutLink, DiskFull, DiskLagging, DiskStalled, Drained, LogOnly, NoBucket, Removal,
+            Requested, Shutdown, StateMachine,
         };
         match self {
             Requested | Shutdown | Removal | DiskStalled => true,
             DiskLagging | DiskFull | Drained | StateMachine | LogOnly => target < leader,
-            CutLink | Balancing => target == Fitness::Fit,
+            NoBucket => target == Fitness::Fit,
+            CutLink | Balancing => target <= leader.min(Fitness::NoBucket),
         }
     }
 }
@@ -111,6 +121,7 @@ impl fmt::Display for TransferCause {
             TransferCause::Drained => "drained",
             TransferCause::StateMachine => "state_machine",
             TransferCause::LogOnly => "log_only",
+            TransferCause::NoBucket => "no_bucket",
             TransferCause::CutLink => "cut_link",
             TransferCause::Balancing => "balancing",
         })
@@ -119,7 +130,7 @@ impl fmt::Display for TransferCause {
 
 #[cfg(test)]
 mod tests {
-    use super::Fitness::{Behind, Deprioritized, Fit, Unable, Yielding};
+    use super::Fitness::{Behind, Deprioritized, Fit, NoBucket, Unable, Yielding};
     use super::*;
 
     #[test]
@@ -131,5 +142,12 @@ mod tests {
         assert_eq!(accepted(TransferCause::StateMachine, Unable), [true, true, true, true, false]);
         assert_eq!(accepted(TransferCause::Balancing, Fit), [true, false, false, false, false]);
         assert_eq!(accepted(TransferCause::Shutdown, Fit), [true; 5]);
+    }
+
+    #[test]
+    fn voter_without_the_bucket_is_a_target_for_balancing_only_if_the_leader_has_none_either() {
+        assert!(!TransferCause::Balancing.accepts(Fit, NoBucket));
+        assert!(TransferCause::Balancing.accepts(NoBucket, NoBucket));
+        assert!(!TransferCause::NoBucket.accepts(NoBucket, NoBucket));
     }
 }

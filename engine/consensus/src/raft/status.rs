@@ -38,8 +38,8 @@ pub struct Status {
     pub transferring_to: Option<NodeId>,
     /// The follower that this leader is requesting to campaign, because the local disk has stalled.
     pub stall_transfer_target: Option<NodeId>,
-    /// The replica's fitness to lead, as far as its log and its state machine determine it. A follower that is not fit
-    /// must report this to its leader.
+    /// The replica's fitness to lead, as far as its records and its state machine determine it. A follower that is not
+    /// fit must report this to its leader.
     pub contents_fitness: Fitness,
     /// The vote cast in the current generation.
     pub vote: Option<NodeId>,

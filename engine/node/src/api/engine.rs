@@ -13,7 +13,7 @@
 use crate::api::backend::{BackendState, EmbeddedBackend};
 use crate::api::local_replica::LocalReplica;
 use crate::api::waits::{Ended, WaitServing};
-use crate::mailbox::archive::ArchiveReads;
+use crate::mailbox::archive::{ArchiveReads, BucketAccess};
 use crate::mailbox::events::Events;
 use crate::mailbox::forwarder::{Connect, Forwarder};
 use crate::mailbox::handle_counters::Caller;
@@ -357,6 +357,11 @@ impl Handles {
     /// Makes the shards pass their reads of archived records to the caller, which is the node's one archive.
     pub fn archive_reads(&self) -> ArchiveReads {
         self.shared.inboxes.archive_reads()
+    }
+
+    /// Tells the shards whether the node's archive can use the cluster's bucket.
+    pub fn set_bucket_access(&self, access: BucketAccess) {
+        self.shared.inboxes.set_bucket_access(access);
     }
 
     /// Makes a report of the node's archive part of the next reports of shard 0.

@@ -42,10 +42,24 @@ pub struct ArchivedPage {
 /// The entries, or the reason why they are unavailable.
 pub(crate) type ArchiveResult = Result<ArchivedPage, String>;
 
+/// Whether a node can use the cluster's bucket. It decides which replicas of tiered partitions should lead.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum BucketAccess {
+    /// Nothing speaks against the node.
+    #[default]
+    Working,
+    /// The access has failed or returned only recently. The other nodes may not have noticed the same yet, so this node
+    /// should not take over a leadership, but keeps those that it has.
+    Uncertain,
+    /// The access has failed for so long that a node whose access counts as working should take over.
+    Lost,
+}
+
 #[derive(Debug, Default)]
 struct Queues {
     /// Whether the node has an archive that takes the requests.
     is_served: bool,
+    access: BucketAccess,
     last_id: u64,
     requests: VecDeque<(u64, ArchiveRequest)>,
     results: Vec<(u64, ArchiveResult)>,
@@ -74,6 +88,12 @@ impl ArchiveMailbox {
         Some(id)
     }
 
+    /// A node without an archive has no access.
+    pub(crate) fn access(&self) -> BucketAccess {
+        let queues = self.lock();
+        if queues.is_served { queues.access } else { BucketAccess::Lost }
+    }
+
     pub(crate) fn take_results(&self) -> Vec<(u64, ArchiveResult)> {
         std::mem::take(&mut self.lock().results)
     }
@@ -84,6 +104,13 @@ impl ArchiveMailbox {
 pub(super) struct ShardLink {
     pub(super) shared: Arc<SharedQueue>,
     pub(super) waker: Waker,
+}
+
+impl ShardLink {
+    /// Sets the access that the shard sees in its next housekeeping.
+    pub(super) fn set_bucket_access(&self, access: BucketAccess) {
+        self.shared.archive.lock().access = access;
+    }
 }
 
 /// The archive's end of the queues of all shards. While it does not exist, the shards reject reads of archived records.

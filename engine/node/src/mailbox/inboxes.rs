@@ -1,6 +1,6 @@
 //! The inboxes of all shards of a node. A handle computes locally which shard serves a partition.
 
-use crate::mailbox::archive::ArchiveReads;
+use crate::mailbox::archive::{ArchiveReads, BucketAccess};
 use crate::mailbox::inbox::Inbox;
 use crate::model::router;
 use crate::request::{Metrics, ShardReport};
@@ -57,6 +57,12 @@ impl Inboxes {
         ArchiveReads::new(
             std::iter::once(&self.first).chain(&*self.others).map(Inbox::archive_link).collect(),
         )
+    }
+
+    pub(crate) fn set_bucket_access(&self, access: BucketAccess) {
+        for inbox in std::iter::once(&self.first).chain(&*self.others) {
+            inbox.archive_link().set_bucket_access(access);
+        }
     }
 
     /// The last report of each shard.

@@ -65,6 +65,7 @@ pub(crate) use repair::send_repair_range;
 pub(crate) use retention::{DiskRoom, SnapshotInput, SnapshotOffer, SnapshotStart};
 pub(crate) use write::{BATCH_BYTES_TARGET, Blocked, CatalogProgress, deletion_bytes};
 
+use crate::mailbox::archive::BucketAccess;
 use crate::mailbox::reply_to::ReplyTo;
 use crate::mailbox::watermarks::{Leadership, SharedWatermarks, Watermarks};
 use crate::model::retention::{RetentionBlocker, RetentionOptions};
@@ -282,6 +283,7 @@ impl PartitionReplica {
         self.process_effects(cx, AppendSource::None);
         self.transfers.poll(&mut cx.network.clients(), &self.replica, cx.clock.now);
         self.transfer_if_state_machine_is_unfit(cx);
+        self.transfer_if_bucket_is_lost(cx);
         if self.copies.needs_probe(&self.replica) {
             self.probe_state_copies(cx);
         }
@@ -313,7 +315,9 @@ impl PartitionReplica {
     }
 
     /// Updates the replica's fitness to lead, and reports it to the leader.
-    fn assess_fitness(&mut self, cx: &mut Context<'_>) {
+    pub(crate) fn assess_fitness(&mut self, cx: &mut Context<'_>) {
+        self.replica.environment_mut().is_missing_bucket = cx.cluster.bucket_access != BucketAccess::Working
+            && (self.replica.state().archived().is_some() || cx.cluster.is_tiered(self.id));
         self.replica.environment_mut().machine_fitness = self.applier.assess(&self.replica, cx.clock.now);
         self.fitness.update(&self.replica, &mut cx.network.peers(), cx.clock.now);
     }

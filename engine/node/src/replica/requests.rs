@@ -10,6 +10,7 @@ use super::write::{
     AppendBatch, AppendSource, Appender, Blocked, CatalogProgress, OperationHandler, PartitionWal,
     WriteOutcome, admit_deletion, deletion_bytes, reject_oversized,
 };
+use crate::mailbox::archive::BucketAccess;
 use crate::mailbox::reply_to::{QueuedRequest, ReplyTo};
 use crate::request::{
     Admin, AdminReply, ConsistencyLevel, InvalidReason, Operation, Read, Reply, Request, RequestError,
@@ -440,6 +441,20 @@ impl PartitionReplica {
         if is_unfit && self.replica.is_leader() && !self.transfers.is_backing_off(now) {
             // The next tick tries again after a rejection.
             _ = self.begin_transfer(cx, TransferCause::StateMachine, None);
+        }
+    }
+
+    /// Transfers the leadership of a tiered partition if this node has lost its access to the bucket. The followers get
+    /// an election timeout to report that they have none either.
+    pub(super) fn transfer_if_bucket_is_lost(&mut self, cx: &mut Context<'_>) {
+        let now = cx.clock.now;
+        if cx.cluster.bucket_access == BucketAccess::Lost
+            && self.replica.environment().is_missing_bucket
+            && self.replica.is_leader()
+            && self.fitness.reported_for(now) >= self.replica.status().election_timeout
+            && !self.transfers.is_backing_off(now)
+        {
+            _ = self.begin_transfer(cx, TransferCause::NoBucket, None);
         }
     }
 }

@@ -257,7 +257,12 @@ impl TestContext {
                 batch_delay: &mut self.clients.batch_delay,
                 handle_counters: &mut self.clients.handle_counters,
             },
-            cluster: ClusterView { tag: 0, catalog: None, granted_tokens: &self.granted_tokens },
+            cluster: ClusterView {
+                tag: 0,
+                catalog: None,
+                granted_tokens: &self.granted_tokens,
+                bucket_access: Default::default(),
+            },
             apply_budget: &mut self.apply_budget,
             outbox: &mut self.outbox,
             scratch: &mut self.scratch,

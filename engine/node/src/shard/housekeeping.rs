@@ -24,6 +24,7 @@ impl Shard {
         if let Some(mut running) = self.running() {
             running.scrub_files(io);
             running.check_disk();
+            running.check_bucket_access(io);
             running.open.check_state_machines()?;
         }
         self.drop_failed_wal(io);

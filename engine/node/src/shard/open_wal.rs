@@ -4,6 +4,7 @@
 
 use super::recovery::origins::InitialPlacement;
 use super::scheduler::Task;
+use crate::mailbox::archive::BucketAccess;
 use crate::mailbox::reply_to::QueuedRequest;
 use crate::model::error::Error;
 use crate::model::options::Options;
@@ -49,6 +50,7 @@ pub(super) struct OpenWal {
     full_disk_budget: crate::services::FullDiskBudget,
     /// The fencing tokens that the consistent core has granted, as far as this node knows.
     pub(super) granted_tokens: Arc<GrantedTokens>,
+    pub(super) bucket_access: BucketAccess,
     /// The notifications that the replicas leave for the shard.
     pub(super) outbox: Outbox,
     scratch: Scratch,
@@ -104,6 +106,7 @@ impl OpenWal {
             apply_budget: ApplyBudget::default(),
             full_disk_budget: Default::default(),
             granted_tokens: Arc::default(),
+            bucket_access: BucketAccess::Working,
             outbox,
             scratch: Scratch::default(),
             replicas,
@@ -144,6 +147,7 @@ impl OpenWal {
                 tag: self.cluster_tag,
                 catalog: self.catalog.map(),
                 granted_tokens: &self.granted_tokens,
+                bucket_access: self.bucket_access,
             },
             apply_budget: &mut self.apply_budget,
             outbox: &mut self.outbox,

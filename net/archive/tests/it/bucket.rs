@@ -21,6 +21,8 @@ pub(crate) enum Fault {
     SlowLink,
     Full,
     Denied,
+    /// Only this node is denied.
+    DeniedTo(u64),
     /// A put of a chunk succeeds, but stores a flipped bit.
     CorruptsUploads,
     /// A put of a chunk succeeds, but stores nothing.
@@ -36,6 +38,8 @@ pub(crate) struct State {
 #[derive(Clone, Debug)]
 pub(crate) struct FaultyBucket {
     pub(crate) objects: Arc<InMemory>,
+    /// The node that sends the requests.
+    node: u64,
     /// Provides the simulated clock.
     cluster: Cluster,
     state: Arc<Mutex<State>>,
@@ -56,7 +60,17 @@ impl FaultyBucket {
     pub(crate) fn new(cluster: Cluster, seed: u64) -> FaultyBucket {
         let random = Xoshiro256PlusPlus::seed_from_u64(seed);
         let state = State { fault: Fault::None, random };
-        FaultyBucket { objects: Arc::default(), cluster, state: Arc::new(state.into()), link: Arc::default() }
+        FaultyBucket {
+            objects: Arc::default(),
+            node: 0,
+            cluster,
+            state: Arc::new(state.into()),
+            link: Arc::default(),
+        }
+    }
+
+    pub(crate) fn seen_by(&self, node: u64) -> FaultyBucket {
+        FaultyBucket { node, ..self.clone() }
     }
 
     pub(crate) fn state(&self) -> MutexGuard<'_, State> {
@@ -84,7 +98,7 @@ impl FaultyBucket {
         self.cluster.backend().clock().sleep(Duration::from_millis(ms)).await;
         match fault {
             Fault::Down => Err(failure("connection refused")),
-            Fault::Denied => {
+            _ if fault == Fault::Denied || fault == Fault::DeniedTo(self.node) => {
                 Err(Error::PermissionDenied { path: String::new(), source: "InvalidAccessKeyId".into() })
             }
             _ => Ok(()),

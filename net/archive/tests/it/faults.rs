@@ -166,22 +166,61 @@ fn loss_of_the_first_or_the_last_chunk_is_noticed_without_a_request() {
     }
 }
 
-#[test]
-fn node_without_an_archive_rejects_archived_reads_and_is_reported() {
+/// Returns three nodes with archived records, and their leader.
+fn cluster_with_archived_records() -> (Harness, u64) {
     let mut harness = Harness::new(1, 3, tiered());
     harness.append(400);
     harness.wait(2);
     let leader = harness.leader();
-    harness.stop_archive(leader);
-    harness.wait(1);
+    (harness, leader)
+}
+
+#[test]
+fn leader_without_the_bucket_hands_over_and_stays_a_follower() {
+    let (mut harness, leader) = cluster_with_archived_records();
+    harness.bucket.state().fault = Fault::DeniedTo(leader);
     expect_unavailable(harness.read_page(leader, 0));
-    harness.check_log(1 + leader % 3, 0);
     // A reader that names no node begins at the leader, and continues at a follower.
     let records = harness.nodes.run(harness.log.read(..).at_most(8 << 10).all()).unwrap();
     check(&records, 0);
-    assert_eq!(records.len(), 400);
-    harness.append(1);
-    assert_eq!(harness.leader(), leader);
+    assert_eq!((records.len(), harness.leader()), (400, leader));
+    harness.wait(35);
+    for _ in 0..30 {
+        assert_ne!(harness.leader(), leader);
+        harness.append(20);
+        harness.wait(5);
+    }
+    assert!(harness.local_start() + 100 > harness.end);
+    harness.expect_alarm(leader, "has rejected this node's credentials");
+}
+
+#[test]
+fn outage_of_the_bucket_moves_no_leadership() {
+    let (mut harness, leader) = cluster_with_archived_records();
+    // The leader checks the bucket some seconds before the followers do.
+    harness.stop_archive(1 + leader % 3);
+    harness.wait(6);
+    harness.start(1 + leader % 3);
+    harness.wait(60);
+    let leader = harness.leader();
+    let leadership =
+        |harness: &Harness| harness.nodes.replica(tidelog::NodeId(leader), harness.log.id()).leadership();
+    let before = leadership(&harness);
+    for fault in [Fault::Down, Fault::None, Fault::Slow(40_000), Fault::None] {
+        harness.bucket.state().fault = fault;
+        harness.wait(120);
+        assert_eq!(leadership(&harness), before, "{fault:?}");
+    }
+}
+
+#[test]
+fn node_without_an_archive_rejects_archived_reads_and_is_reported() {
+    let (mut harness, leader) = cluster_with_archived_records();
+    harness.stop_archive(leader);
+    harness.wait(5);
+    expect_unavailable(harness.read_page(leader, 0));
+    harness.check_log(1 + leader % 3, 0);
+    assert_ne!(harness.leader(), leader);
     harness.cut_power(leader);
     harness.nodes.start(tidelog::NodeId(leader));
     harness.wait(5);

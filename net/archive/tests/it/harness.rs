@@ -27,6 +27,7 @@ pub(crate) const OPTIONS: Options = Options {
     frame_bytes: 2 << 10,
     listing_len: 4,
     deletion_delay: Duration::from_secs(24),
+    check_interval: Duration::from_secs(10),
 };
 
 /// About 200 bytes. The payloads of every other hundred offsets can be compressed.
@@ -87,7 +88,7 @@ impl Harness {
         }
         let engine = self.nodes.engine(NodeId(node));
         let (handles, cluster) = (engine.handles(), engine.cluster());
-        let store = Store { objects: Arc::new(self.bucket.clone()), directory: None };
+        let store = Store { objects: Arc::new(self.bucket.seen_by(node)), directory: None };
         let (archive, abort) =
             abortable(tidelog_archive::run(handles, cluster, OPTIONS, move |_| Ok(store.clone()))());
         // The set polls the archive only when it was woken.

@@ -111,7 +111,7 @@ fn rare_messages_match_documented_encoding() {
         (PeerBody::Command, &[3]),
         (PeerBody::Deleted { is_response: true }, &[5, 1]),
         (PeerBody::Link { node: tidelog_types::NodeId(23), is_up: true }, &[6, 23, 1]),
-        (PeerBody::Fitness(tidelog_consensus::Fitness::Behind), &[7, 4]),
+        (PeerBody::Fitness(tidelog_consensus::Fitness::Behind), &[7, 5]),
         (PeerBody::Copy { requested_at, copy: Some(StateCopy::Usable(first)) }, &[4, 20, 1, 3, 21]),
     ];
     for (message, body) in messages {

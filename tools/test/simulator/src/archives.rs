@@ -14,6 +14,9 @@ pub(crate) const SWITCH: &str = "tiering";
 /// The location of the bucket in the cluster's settings.
 pub(crate) const URL: &str = "s3://archive";
 
+/// The interval at which each node checks the bucket.
+pub(crate) const CHECK_INTERVAL: Duration = Duration::from_millis(400);
+
 /// The archives of all nodes.
 pub(crate) struct Archives {
     pub(crate) bucket: Bucket,
@@ -35,14 +38,15 @@ impl Archives {
             frame_bytes: chunk_bytes >> random.between((1, 4)),
             listing_len: 4 << (2 * random.below(3)),
             deletion_delay: Duration::from_millis(random.between((500, 3_000))),
+            check_interval: CHECK_INTERVAL,
         };
         let checker = ArchiveChecker::new(options.deletion_delay);
         testbed.cluster.services.archives =
             Some(Archives { bucket: Bucket::for_archive(random), options, checker });
     }
 
-    pub(crate) fn start(&self, host: &mut ServiceHost) {
-        let store = Store { objects: self.bucket.objects(host.cluster(), 0), directory: None };
+    pub(crate) fn start(&self, node: u64, host: &mut ServiceHost) {
+        let store = Store { objects: self.bucket.objects(host.cluster(), node as usize), directory: None };
         let open_store = move |_: &str| Ok(store.clone());
         host.tasks.spawn(tidelog_archive::run(
             host.handles.clone(),

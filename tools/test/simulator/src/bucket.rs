@@ -3,8 +3,8 @@
 //! A request and its response each take simulated time, and either may be lost. A put or a deletion whose sender has
 //! given up or died may still take effect up to two seconds later. Some requests are denied, which ends their command.
 //!
-//! The bucket of an archive also has outages, loses or corrupts new chunks although it acknowledges them, and corrupts
-//! downloads. No bucket ever loses or corrupts an object that it has stored correctly.
+//! The bucket of an archive also has outages, for all nodes or for one, loses or corrupts new chunks although it
+//! acknowledges them, and corrupts downloads. No bucket ever loses or corrupts an object that it has stored correctly.
 
 use crate::time::{MILLISECOND, SECOND};
 use futures_util::stream::BoxStream;
@@ -28,10 +28,12 @@ const LATE: &str = "bucket: a change takes effect late";
 /// The names of the bucket's faults in reports.
 pub(crate) const FAULT_NAMES: [&str; 3] = [LOST, DENIED, LATE];
 const OUTAGE: &str = "bucket: an outage";
+const CUT_OFF: &str = "bucket: one node is cut off";
 const UPLOAD_LOST: &str = "bucket: an acknowledged upload is lost";
 const UPLOAD_CORRUPT: &str = "bucket: an upload is corrupted";
 const DOWNLOAD_CORRUPT: &str = "bucket: a download is corrupted";
-pub(crate) const ARCHIVE_FAULT_NAMES: [&str; 4] = [OUTAGE, UPLOAD_LOST, UPLOAD_CORRUPT, DOWNLOAD_CORRUPT];
+pub(crate) const ARCHIVE_FAULT_NAMES: [&str; 5] =
+    [OUTAGE, CUT_OFF, UPLOAD_LOST, UPLOAD_CORRUPT, DOWNLOAD_CORRUPT];
 
 const OUTAGE_NS: (u64, u64) = (100 * MILLISECOND, 2 * SECOND);
 const LATENCY_NS: (u64, u64) = (MILLISECOND / 5, 4 * MILLISECOND);
@@ -69,6 +71,8 @@ struct State {
 #[derive(Debug, Default)]
 struct ArchiveState {
     outage_end_ns: u64,
+    /// A sender that cannot reach the bucket, and the time at which it can again.
+    cut_off: (usize, u64),
     /// The objects that have the bytes which were sent.
     intact: BTreeSet<String>,
     /// The objects that were deleted since the last call of `take_deletions`.
@@ -122,15 +126,16 @@ impl State {
         occurs
     }
 
-    fn is_down(&mut self) -> bool {
-        let begins = self.draw_archive_fault(OUTAGE, 2_000);
-        let Some(archive) = self.archive.as_mut().filter(|_| self.lose_one_in.is_some()) else {
-            return false;
-        };
-        if begins {
+    fn is_down_for(&mut self, sender: usize) -> bool {
+        let [is_outage, is_cut] = [OUTAGE, CUT_OFF].map(|name| self.draw_archive_fault(name, 2_000));
+        let Some(archive) = self.archive.as_mut() else { return false };
+        if is_outage {
             archive.outage_end_ns = self.now_ns + self.random.between(OUTAGE_NS);
         }
-        self.now_ns < archive.outage_end_ns
+        if is_cut {
+            archive.cut_off = (sender, self.now_ns + 2 * self.random.between(OUTAGE_NS));
+        }
+        self.now_ns < archive.outage_end_ns || archive.cut_off.0 == sender && self.now_ns < archive.cut_off.1
     }
 
     fn with_flipped_bit(&mut self, payload: PutPayload) -> PutPayload {
@@ -227,7 +232,17 @@ impl Bucket {
     }
 
     pub(crate) fn end_faults(&self) {
-        self.lock().lose_one_in = None;
+        let mut state = self.lock();
+        state.lose_one_in = None;
+        state
+            .archive
+            .iter_mut()
+            .for_each(|archive| (archive.outage_end_ns, archive.cut_off) = Default::default());
+    }
+
+    /// Keeps a sender from reaching an archive's bucket until [`Self::end_faults`].
+    pub(crate) fn cut_off(&self, sender: usize) {
+        self.lock().archive.iter_mut().for_each(|archive| archive.cut_off = (sender, u64::MAX));
     }
 
     /// Returns the names of the faults since the last call, once for each occurrence.
@@ -277,7 +292,7 @@ impl Connection {
     async fn travel(&self) -> Result<()> {
         let (latency_ns, is_lost) = {
             let mut state = self.bucket.lock();
-            let is_down = state.is_down();
+            let is_down = state.is_down_for(self.sender);
             let State { random, lose_one_in, faults, .. } = &mut *state;
             let is_slow = lose_one_in.is_some() && random.below(200) == 0;
             let is_lost = lose_one_in.is_some_and(|odds| random.below(odds) == 0);

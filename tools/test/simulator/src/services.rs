@@ -87,7 +87,7 @@ impl Services {
             client_deadline: None,
         };
         self.gateways.iter_mut().for_each(|gateways| gateways.start(options, &mut host));
-        self.archives.iter().for_each(|archives| archives.start(&mut host));
+        self.archives.iter().for_each(|archives| archives.start(id, &mut host));
         self.running.insert(id, host);
     }
 

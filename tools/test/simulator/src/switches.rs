@@ -87,6 +87,7 @@ pub(crate) const NAMES: &[&str] = &[
     "tear-all",
     "tiering",
     "transfers",
+    "trial-bucket-loss",
     "trial-busy-network",
     "trial-commit-notices",
     "trial-corrupt-ends",

@@ -1,9 +1,9 @@
 //! A follower's reports of its [fitness to lead](tidelog_consensus::Fitness).
 //!
-//! Shard heartbeats carry the state of the disk for all partitions together, so a report covers only the replica's log
-//! and its state machine. A leader assumes that those are fit, so a fit follower sends nothing, and its partition can
-//! quiesce. A follower that is not fit reports that to each new leader at once, and repeats it. Reports expire, so a
-//! lost one does no lasting harm.
+//! Shard heartbeats carry the state of the disk for all partitions together, so a report covers only the replica's
+//! records, including the archived ones, and its state machine. A leader assumes that those are fit, so a fit follower
+//! sends nothing, and its partition can quiesce. A follower that is not fit reports that to each new leader at once,
+//! and repeats it. Reports expire, so a lost one does no lasting harm.
 
 use crate::model::transport::PeerBody;
 use crate::replica::ports::Peers;
@@ -23,6 +23,8 @@ struct UnfitPeriod {
     since: Monotonic,
     /// The last reported fitness, and the leadership that it was reported to.
     reported: (Fitness, Option<NodeId>, Generation),
+    /// The time at which either has last changed.
+    reported_since: Monotonic,
     repeat_at: Monotonic,
 }
 
@@ -42,8 +44,11 @@ impl FitnessReports {
             return;
         }
         let since = self.0.as_ref().map_or(now, |period| period.since);
+        let unchanged = self.0.as_ref().filter(|period| period.reported == reported);
+        let reported_since = unchanged.map_or(now, |period| period.reported_since);
         let repeat_at = now.after(status.election_timeout);
-        self.0 = (fitness != Fitness::Fit).then(|| Box::new(UnfitPeriod { since, reported, repeat_at }));
+        self.0 = (fitness != Fitness::Fit)
+            .then(|| Box::new(UnfitPeriod { since, reported, reported_since, repeat_at }));
         let leader = replica.leader().filter(|_| !replica.is_leader());
         if let Some(leader) = leader.and_then(|leader| replica.configuration().member(leader)) {
             peers.send(replica, leader, PeerBody::Fitness(fitness), Default::default());
@@ -53,6 +58,11 @@ impl FitnessReports {
     /// The time for which the replica has not been fit.
     pub(crate) fn unfit_for(&self, now: Monotonic) -> Duration {
         self.0.as_ref().map_or(Duration::ZERO, |period| now.since(period.since))
+    }
+
+    /// The time for which the replica has been equally unfit under the current leader.
+    pub(crate) fn reported_for(&self, now: Monotonic) -> Duration {
+        self.0.as_ref().map_or(Duration::ZERO, |period| now.since(period.reported_since))
     }
 
     /// The time at which an unfit replica must be assessed again.

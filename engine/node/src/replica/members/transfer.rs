@@ -58,7 +58,7 @@ impl Transfers {
         now: Monotonic,
     ) {
         let mut backoff = self.0.as_ref().and_then(|last| last.backoff);
-        if matches!(cause, TransferCause::StateMachine | TransferCause::LogOnly) {
+        if matches!(cause, TransferCause::StateMachine | TransferCause::LogOnly | TransferCause::NoBucket) {
             let recent_backoff = backoff.filter(|(end, _)| now.since(*end) < BACKOFF_MAX);
             let pause = recent_backoff.map_or(BACKOFF_MIN, |(_, pause)| BACKOFF_MAX.min(2 * pause));
             backoff = Some((now.after(pause), pause));
@@ -77,7 +77,7 @@ impl Transfers {
         self.0.as_ref()?.pending.as_ref()
     }
 
-    /// Whether the pause after a transfer because of the state machine has yet to end.
+    /// Whether the pause after a transfer because of the state machine or the bucket has yet to end.
     pub(crate) fn is_backing_off(&self, now: Monotonic) -> bool {
         self.0.as_ref().and_then(|last| last.backoff).is_some_and(|(end, _)| now < end)
     }

@@ -1,6 +1,8 @@
 //! The cluster's metadata, as far as this node has learned it from the consistent core.
 
+use crate::mailbox::archive::BucketAccess;
 use tidelog_metadata::{GrantedTokens, PartitionMap};
+use tidelog_types::PartitionId;
 
 /// A read-only view of the cluster's metadata. It may lag behind the consistent core.
 #[derive(Clone, Copy)]
@@ -11,4 +13,13 @@ pub(crate) struct ClusterView<'a> {
     pub(crate) catalog: Option<&'a PartitionMap>,
     /// The fencing tokens that the consistent core has granted.
     pub(crate) granted_tokens: &'a GrantedTokens,
+    /// This node's access to the cluster's bucket, as of the last housekeeping.
+    pub(crate) bucket_access: BucketAccess,
+}
+
+impl ClusterView<'_> {
+    /// Whether the old records of a partition move to the bucket.
+    pub(crate) fn is_tiered(&self, id: PartitionId) -> bool {
+        self.catalog.and_then(|map| map.log(map.entry(id)?.log)?.local_retention()).is_some()
+    }
 }

@@ -287,7 +287,12 @@ mod tests {
             writer: &WalWriter::new(),
             wal: &TestWal::default().wal,
             full_disk_budget: &mut FullDiskBudget::default(),
-            cluster: ClusterView { tag: 0, catalog: None, granted_tokens: &Default::default() },
+            cluster: ClusterView {
+                tag: 0,
+                catalog: None,
+                granted_tokens: &Default::default(),
+                bucket_access: Default::default(),
+            },
             liveness: &Liveness::new(RETRY_AFTER, RETRY_AFTER, None),
             effects: &mut Effects::default(),
             clock: CLOCK,

@@ -4,6 +4,7 @@
 //! `services.expire()`, which makes this tick run the housekeeping.
 
 use super::RunningShard;
+use crate::mailbox::archive::BucketAccess;
 use crate::model::transport::{ClientRef, TransportEvent};
 use crate::model::view::ShardEvent;
 use crate::replica::DiskRoom;
@@ -82,6 +83,17 @@ impl RunningShard<'_> {
         open.wal
             .keep_free(services.monitor.snapshot_room_bytes().saturating_sub(open.snapshots.written_bytes()));
         open.replicas.running.set_disk_room(DiskRoom::of(&open.wal));
+    }
+
+    /// Follows the node's access to the cluster's bucket. An idle replica has no timer, so a change is passed on at once.
+    pub(in crate::shard) fn check_bucket_access(&mut self, io: &mut dyn Io) {
+        let has_bucket = self.open.catalog.map().is_some_and(|map| map.archive().is_some());
+        let access = if has_bucket { self.base.inbox.archive().access() } else { BucketAccess::Working };
+        if std::mem::replace(&mut self.open.bucket_access, access) != access {
+            self.with_replicas(io, |replicas, cx| {
+                replicas.running.update_all(|replica| replica.assess_fitness(cx))
+            });
+        }
     }
 
     /// Advances the scrubbing of the small files and the snapshots.

@@ -6,6 +6,7 @@
 use super::Run;
 use super::fault_free::wait_for_catch_up;
 use super::progress::{generations, measure, measure_and_observe, run_at_rest};
+use crate::archives::{self, Archives};
 use crate::checkers::{CheckResult, ensure};
 use crate::measuring_writer::Series;
 use crate::testbed::Testbed;
@@ -15,10 +16,12 @@ use std::time::Duration;
 use tidelog_net::Error;
 
 /// The names of the trials in reports.
-pub(super) const TRIALS: [&str; 3] = [SHARED_STALL_TRIAL, SLOW_STATE_MACHINES_TRIAL, LITTLE_CPU_TRIAL];
+pub(super) const TRIALS: [&str; 4] =
+    [SHARED_STALL_TRIAL, SLOW_STATE_MACHINES_TRIAL, LITTLE_CPU_TRIAL, BUCKET_LOSS_TRIAL];
 const SHARED_STALL_TRIAL: &str = "progress: all disks stall together";
 const SLOW_STATE_MACHINES_TRIAL: &str = "progress: slow state machines";
 const LITTLE_CPU_TRIAL: &str = "progress: little CPU time";
+const BUCKET_LOSS_TRIAL: &str = "progress: a leader loses the bucket";
 
 /// The size of each appended record.
 const RECORD_BYTES: usize = 100;
@@ -42,6 +45,9 @@ pub(super) fn check_constant_faults(run: &mut Run) -> CheckResult {
     }
     if run.switches.is_on("trial-little-cpu", 10) {
         run_at_rest(run, check_little_cpu)?;
+    }
+    if run.testbed.profile.is_tiered && run.switches.is_on("trial-bucket-loss", 50) {
+        run_at_rest(run, check_bucket_loss)?;
     }
     Ok(())
 }
@@ -82,6 +88,23 @@ fn check_little_cpu(run: &mut Run) -> CheckResult {
             run.testbed.slowdowns.limit_cpu(node, Duration::from_millis(1));
         }
     })
+}
+
+/// The leader of a tiered partition cannot reach the bucket. It must hand over once, and must not lead again.
+fn check_bucket_loss(run: &mut Run) -> CheckResult {
+    let duration = 4 * archives::CHECK_INTERVAL + 4 * run.testbed.profile.election_timeout_max();
+    let mut victim = None;
+    check_trial(run, BUCKET_LOSS_TRIAL, (duration, 1), |run| {
+        victim = run.testbed.checkers.leader(0);
+        let archives = run.testbed.cluster.services.archives.iter();
+        archives.zip(victim).for_each(|(archives, node)| archives.bucket.cut_off(node as usize));
+    })?;
+    ensure(67, run.testbed.checkers.leader(0) != victim, || {
+        format!("{BUCKET_LOSS_TRIAL}: node {victim:?} still leads partition 0 after {duration:?}")
+    })?;
+    Archives::end_faults(&run.testbed);
+    // The next trial must not see a late transfer.
+    run.run_for(nanos(duration))
 }
 
 /// Injects a fault, and appends for `duration`. No append may fail, and no partition may change its leader more than

@@ -1,0 +1,81 @@
+//! [`AccessMonitor`] derives a node's [`BucketAccess`] from the regular checks of the bucket. It does no I/O.
+//!
+//! The nodes check the bucket independently, so they notice the start and the end of an outage at different times. A
+//! node therefore waits for longer than the interval between two checks before it gives up its leaderships, and before
+//! it offers to take any. An outage that affects all nodes then moves no leadership.
+
+use crate::Failure;
+use std::time::Duration;
+use tidelog_node::internal::engine::BucketAccess;
+use tidelog_types::Monotonic;
+
+pub(crate) struct AccessMonitor {
+    /// How long the access stays uncertain.
+    patience: Duration,
+    /// The reason why the last check has failed, if it has.
+    failure: Option<Failure>,
+    /// The time of the second failed check in a row, because one failed request is normal.
+    failing_since: Option<Monotonic>,
+    /// The earliest time at which the access counts as working again.
+    working_at: Monotonic,
+}
+
+impl AccessMonitor {
+    pub(crate) fn new(check_interval: Duration) -> AccessMonitor {
+        let patience = check_interval * 3 / 2;
+        AccessMonitor { patience, failure: None, failing_since: None, working_at: Monotonic(0) }
+    }
+
+    /// Records the result of a check.
+    pub(crate) fn record(&mut self, result: Result<(), Failure>, now: Monotonic) -> BucketAccess {
+        if self.failing_since.is_some() {
+            self.working_at = now.after(self.patience);
+        }
+        let is_repeated = result.is_err() && self.failure.is_some();
+        self.failing_since = is_repeated.then(|| self.failing_since.unwrap_or(now));
+        self.failure = result.err();
+        match self.failing_since {
+            Some(since) if now.since(since) >= self.patience => BucketAccess::Lost,
+            None if now >= self.working_at => BucketAccess::Working,
+            _ => BucketAccess::Uncertain,
+        }
+    }
+
+    pub(crate) fn has_failed(&self) -> bool {
+        self.failure.is_some()
+    }
+
+    /// Returns the reason why the checks keep failing, if they do.
+    pub(crate) fn problem(&self) -> Option<Failure> {
+        self.failing_since.and_then(|_| self.failure.clone())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use BucketAccess::{Lost, Uncertain, Working};
+
+    #[test]
+    fn access_is_uncertain_at_both_ends_of_an_outage() {
+        let mut monitor = AccessMonitor::new(Duration::from_secs(10));
+        let (up, down) = (|| Ok(()), || Err("down".to_owned()));
+        for (second, result, access) in [
+            (0, down(), Working),
+            (1, up(), Working),
+            (11, down(), Working),
+            (12, down(), Uncertain),
+            (26, down(), Uncertain),
+            (27, down(), Lost),
+            (28, up(), Uncertain),
+            (38, up(), Uncertain),
+            (48, up(), Working),
+        ] {
+            assert_eq!(
+                monitor.record(result, Monotonic(0).after(Duration::from_secs(second))),
+                access,
+                "{second}"
+            );
+        }
+    }
+}
