@@ -31,6 +31,8 @@ impl ArchiveBucket {
             )
         } else if bucket.map_or(!url.starts_with('/'), str::is_empty) {
             Err("the location of the archive must be s3://BUCKET/PREFIX, or the absolute path of a directory")
+        } else if url.split('/').any(|part| matches!(part, "." | "..")) {
+            Err("the location of the archive must not contain the path components . and ..")
         } else {
             Ok(())
         }
@@ -105,7 +107,9 @@ mod tests {
         for url in ["s3://logs", "s3://logs/a/b", "/mnt/archive"] {
             assert_eq!(ArchiveBucket::check_url(url), Ok(()));
         }
-        for url in ["", "archive", "s3://", "s3:///a", "gs://logs", "s3://key:secret@logs", "/a\n"] {
+        for url in
+            ["", "archive", "s3://", "s3:///a", "gs://logs", "s3://key:secret@logs", "/a\n", "s3://a/../b"]
+        {
             assert!(ArchiveBucket::check_url(url).is_err(), "{url}");
         }
     }
