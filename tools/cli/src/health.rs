@@ -126,7 +126,7 @@ fn advice_for(kind: &str) -> &'static str {
             "Fix the cause that the error names. Usually a disk needs more free space, or the log a higher quota."
         }
         "archive_failing" => {
-            "Fix the cause that the message names. The disks fill until the bucket works again."
+            "Fix the cause that the message names. The disks fill while no record can be archived."
         }
         "possible_loss" => {
             "List the partitions with `tidelog recover clear-alarm --dry-run`, check that your applications are not \

@@ -20,7 +20,7 @@ use tidelog_kafka::ConfigEdit;
 use tidelog_metadata::{Command as CoreCommand, LogRejection, Properties};
 use tidelog_types::limits::{PARTITIONS_MAX, PAYLOAD_BYTES_MAX, VOTERS_MAX};
 use tidelog_types::{CursorName, LogId, LogName, LogSettings, Offset, OffsetAndEpoch, Suspended};
-use topic_configs::{TopicConfigArgs, combine};
+use topic_configs::{TopicConfigArgs, combine, warn_of_missing_bucket};
 
 pub(crate) const EXAMPLES: &str = "Examples:
   tidelog log create orders --partitions 4 --cluster 127.0.0.1:7101
@@ -583,6 +583,7 @@ fn create(args: &SettingsArgs) -> Result<Exit, Failure> {
         false => cluster.create_log(name.as_str(), args.options()),
     };
     let log = log.wait().map_err(args.log.failure_to("create"))?;
+    warn_of_missing_bucket(&cluster, log.info());
     args.apply_wait_for_backup(&log)?;
     let line = LogLine::of(log.info());
     let is_new = is_new_topic || log.is_new();
@@ -635,6 +636,7 @@ fn alter(alter_args: &AlterArgs) -> Result<Exit, Failure> {
         execute(&cluster, command).map_err(&to_failure)?;
     }
     let log = cluster.alter_log(name.as_str(), change).wait().map_err(&to_failure)?;
+    warn_of_missing_bucket(&cluster, log.info());
     args.apply_wait_for_backup(&log)?;
     let line = LogLine::of(log.info());
     common.print(&line, || {

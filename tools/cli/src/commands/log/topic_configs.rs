@@ -3,6 +3,7 @@
 use crate::failure::Failure;
 use crate::{flag, logging};
 use std::collections::BTreeSet;
+use tidelog::Cluster;
 use tidelog::logs::{LogChange, LogInfo};
 use tidelog_kafka::ConfigEdit;
 use tidelog_metadata::{LogSpec, Properties};
@@ -37,6 +38,16 @@ impl TopicConfigArgs {
             logging::eprint_line(&format!("warning: the topic config {name} has no effect in Tidelog"));
         }
         Ok(Some(edit))
+    }
+}
+
+/// Warns if a log is tiered, but has nowhere to move its records.
+pub(super) fn warn_of_missing_bucket(cluster: &Cluster, log: &LogInfo) {
+    if log.local_retention().is_some() && matches!(cluster.archive().wait(), Ok(None)) {
+        logging::eprint_line(&format!(
+            "warning: the log {} is tiered, but the cluster has no bucket. Set one with `tidelog cluster set --archive`",
+            log.name
+        ));
     }
 }
 
