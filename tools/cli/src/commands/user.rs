@@ -103,7 +103,7 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
             change.apply(
                 &client,
                 UserChange::Set(verifiers.into(), DecoyKey(random_bytes())),
-                "has its new password",
+                "has its password set",
             )
         }
         Command::Remove(args) => {

@@ -208,7 +208,7 @@ fn user_is_set_listed_audited_and_removed() {
     let kafka = node.wait_ready()["kafka"].as_str().unwrap().to_owned();
 
     assert_output(&user("set shop", "\n"), 2, "must have one line with a password");
-    assert_output(&user("set shop --wait 60s", "correct horse\n"), 0, "user shop has its new password");
+    assert_output(&user("set shop --wait 60s", "correct horse\n"), 0, "user shop has its password set");
     assert_output(&user("list", ""), 0, "shop  SCRAM-SHA-256, SCRAM-SHA-512");
     let mut connection = crate::clock::wait_for("a login", || log_in(&kafka, "shop", "correct horse"));
     assert!(log_in(&kafka, "shop", "wrong").is_none());
