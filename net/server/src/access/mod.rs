@@ -177,6 +177,10 @@ impl AccessGate {
             Some(&VerifiedIdentity { principal: Principal::Node(node), key }) => {
                 let is_member =
                     key.is_some() && (key == self.local_key || self.allowlist.directory(node, key).is_some());
+                // During the bootstrap, a member may connect before this node knows any member.
+                if !is_member && key.is_some() && self.allowlist.members.is_empty() {
+                    return Ok(CallerPermissions::Unknown);
+                }
                 return is_member.then_some(CallerPermissions::Trusted).ok_or_else(|| {
                     format!("the certificate of node {node} can only be used by the running member with that id: use \
                          a client certificate")
@@ -427,6 +431,20 @@ fn metadata_not_ready(missing: &str) -> RequestError {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Regression: every bootstrap with TLS logged rejections of its own members.
+    #[test]
+    fn node_certificate_waits_until_the_members_are_known() {
+        let key = Some(DirectoryKey([7; 32]));
+        let identity = VerifiedIdentity { principal: Principal::Node(tidelog_types::NodeId(2)), key };
+        let mut gate = AccessGate::default();
+        let mut caller = gate.admit_caller(Some(identity), ([127, 0, 0, 1], 1).into()).unwrap();
+        assert!(matches!(caller.permissions, CallerPermissions::Unknown));
+        gate.allowlist
+            .members
+            .insert(tidelog_types::NodeId(1), (tidelog_types::Incarnation::default(), None));
+        assert!(gate.refresh(&mut caller).is_err());
+    }
 
     #[test]
     fn padding_cannot_hide_grant_from_audit_log() {
