@@ -46,7 +46,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use store::Store;
 use tidelog_node::embedded::Opening;
-use tidelog_node::internal::engine::{Handles, Service};
+use tidelog_node::internal::engine::{BucketAccess, Handles, Service};
 use tidelog_node::{Cluster, Engine, EngineError};
 use tidelog_protocol::ArchiveReport;
 use tidelog_types::filled;
@@ -123,7 +123,7 @@ pub fn run(
     open_store: impl Fn(&str) -> Result<Store, String> + Send + 'static,
 ) -> impl FnOnce() -> LocalBoxFuture<'static, ()> + Send {
     let reads = handles.archive_reads();
-    handles.set_bucket_access(Default::default());
+    handles.set_bucket_access(BucketAccess::Uncertain);
     handles.publish_archive_report(ArchiveReport::default());
     move || {
         Box::pin(async move {

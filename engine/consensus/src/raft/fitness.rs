@@ -104,7 +104,8 @@ impl TransferCause {
             Requested | Shutdown | Removal | DiskStalled => true,
             DiskLagging | DiskFull | Drained | StateMachine | LogOnly => target < leader,
             NoBucket => target == Fitness::Fit,
-            CutLink | Balancing => target <= leader.min(Fitness::NoBucket),
+            CutLink => target <= Fitness::NoBucket,
+            Balancing => target <= leader.min(Fitness::NoBucket),
         }
     }
 }

@@ -118,6 +118,11 @@ impl LinkMonitor {
         unconfirmed.chain(reported.map(|((node, _), _)| *node))
     }
 
+    /// Whether any peer has reported a missing channel to a node that this shard reaches.
+    pub(crate) fn is_cut_between_peers(&self) -> bool {
+        self.reports.iter().any(|((node, _), (is_up, _))| !is_up && !self.missing.contains_key(node))
+    }
+
     fn report(&self, node: NodeId, from: NodeId) -> Option<bool> {
         self.reports.get(&(node, from)).map(|(is_up, _)| *is_up)
     }

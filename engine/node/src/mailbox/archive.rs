@@ -48,8 +48,8 @@ pub enum BucketAccess {
     /// Nothing speaks against the node.
     #[default]
     Working,
-    /// The access has failed or returned only recently. The other nodes may not have noticed the same yet, so this node
-    /// should not take over a leadership, but keeps those that it has.
+    /// The access is unchecked, or has failed or returned only recently, so the other nodes may not have noticed the
+    /// same yet. This node should not take over a leadership, but keeps those that it has.
     Uncertain,
     /// The access has failed for so long that a node whose access counts as working should take over.
     Lost,

@@ -184,7 +184,7 @@ fn leader_without_the_bucket_hands_over_and_stays_a_follower() {
     let records = harness.nodes.run(harness.log.read(..).at_most(8 << 10).all()).unwrap();
     check(&records, 0);
     assert_eq!((records.len(), harness.leader()), (400, leader));
-    harness.wait(35);
+    harness.wait(40);
     for _ in 0..30 {
         assert_ne!(harness.leader(), leader);
         harness.append(20);
@@ -197,7 +197,7 @@ fn leader_without_the_bucket_hands_over_and_stays_a_follower() {
 #[test]
 fn outage_of_the_bucket_moves_no_leadership() {
     let (mut harness, leader) = cluster_with_archived_records();
-    // The leader checks the bucket some seconds before the followers do.
+    // The nodes check the bucket at different times.
     harness.stop_archive(1 + leader % 3);
     harness.wait(6);
     harness.start(1 + leader % 3);
@@ -211,6 +211,13 @@ fn outage_of_the_bucket_moves_no_leadership() {
         harness.wait(120);
         assert_eq!(leadership(&harness), before, "{fault:?}");
     }
+    // A node that restarts during an outage must not pass for one that has the bucket.
+    harness.bucket.state().fault = Fault::Slow(40_000);
+    harness.wait(120);
+    harness.cut_power(1 + leader % 3);
+    harness.start(1 + leader % 3);
+    harness.wait(120);
+    assert_eq!(leadership(&harness), before);
 }
 
 #[test]

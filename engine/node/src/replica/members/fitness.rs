@@ -43,7 +43,9 @@ impl FitnessReports {
         if !self.0.as_deref().map_or(fitness != Fitness::Fit, is_due) {
             return;
         }
-        let since = self.0.as_ref().map_or(now, |period| period.since);
+        // The time without the bucket must not use up the time that a state machine gets to catch up.
+        let continued = self.0.as_ref().filter(|period| period.reported.0 > Fitness::NoBucket);
+        let since = continued.map_or(now, |period| period.since);
         let unchanged = self.0.as_ref().filter(|period| period.reported == reported);
         let reported_since = unchanged.map_or(now, |period| period.reported_since);
         let repeat_at = now.after(status.election_timeout);

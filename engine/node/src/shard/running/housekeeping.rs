@@ -88,7 +88,13 @@ impl RunningShard<'_> {
     /// Follows the node's access to the cluster's bucket. An idle replica has no timer, so a change is passed on at once.
     pub(in crate::shard) fn check_bucket_access(&mut self, io: &mut dyn Io) {
         let has_bucket = self.open.catalog.map().is_some_and(|map| map.archive().is_some());
-        let access = if has_bucket { self.base.inbox.archive().access() } else { BucketAccess::Working };
+        let access = match has_bucket.then(|| self.base.inbox.archive().access()) {
+            // A successor with a cut link would leave a follower without entries, which is worse than late uploads.
+            Some(BucketAccess::Lost) if self.base.services.control.links.is_cut_between_peers() => {
+                BucketAccess::Uncertain
+            }
+            access => access.unwrap_or(BucketAccess::Working),
+        };
         if std::mem::replace(&mut self.open.bucket_access, access) != access {
             self.with_replicas(io, |replicas, cx| {
                 replicas.running.update_all(|replica| replica.assess_fitness(cx))
