@@ -117,7 +117,8 @@ impl Cluster {
             let command = match options.properties() {
                 properties if properties.is_empty() => Command::create_log(id, name.as_str(), spec),
                 properties => {
-                    let (name, placement_nodes) = (name.as_str().into(), Default::default());
+                    let name = name.as_str().into();
+                    let placement_nodes = Default::default();
                     Command::CreateTopic { log: id, name, spec, placement_nodes, properties }
                 }
             };

@@ -176,9 +176,15 @@ pub(crate) struct ChunkBuilder {
 impl ChunkBuilder {
     /// `earlier` has the totals of the previous chunk.
     pub(crate) fn new(frame_bytes: usize, earlier: Totals) -> ChunkBuilder {
-        let (table, frames, entries, times) = Default::default();
-        let chunk = Chunk { totals: earlier, ..Chunk::default() };
-        ChunkBuilder { frame_bytes, chunk, content_bytes: 0, table, frames, entries, times }
+        ChunkBuilder {
+            frame_bytes,
+            chunk: Chunk { totals: earlier, ..Chunk::default() },
+            content_bytes: 0,
+            table: Vec::new(),
+            frames: Vec::new(),
+            entries: Vec::new(),
+            times: Times::default(),
+        }
     }
 
     /// The size of the entries so far.

@@ -67,7 +67,8 @@ struct ArchiveThread;
 
 impl Service for ArchiveThread {
     fn start(&self, engine: Engine) -> Result<(), EngineError> {
-        let (serving, ended) = (engine.wait_serving(|_| {}), engine.ended());
+        let serving = engine.wait_serving(|_| {});
+        let ended = engine.ended();
         let archive = run(engine.handles(), engine.cluster(), Options::default(), Store::open);
         let spawn = || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;

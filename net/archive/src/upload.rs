@@ -126,7 +126,9 @@ impl<'a> Upload<'a> {
 
     /// Reads the entries at the position of `source`, and begins to read the next ones if they may be due too.
     async fn read_page(&self, source: &mut Source<'a>, due: Due) -> Result<(), Failure> {
-        let (node, id, bounds) = (self.node, self.id, self.description.bounds);
+        let node = self.node;
+        let id = self.id;
+        let bounds = self.description.bounds;
         let read = |offset| {
             let from = OffsetAndEpoch::new(offset, bounds.recovery_epoch).into();
             node.read(id, from, (node.options.chunk_bytes / PAGES_PER_CHUNK) as u32).boxed_local()

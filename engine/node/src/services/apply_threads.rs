@@ -207,23 +207,21 @@ impl ApplyThreads {
     /// Without a `waker` there are no threads, and the shard executes each call after a random delay of up to
     /// `delay_max`. The threads share a [`ResultCache`] of `result_cache_bytes`.
     pub(crate) fn new(waker: Option<Waker>, delay_max: Duration, result_cache_bytes: usize) -> ApplyThreads {
-        let (has_pending_events, is_shutting_down) = Default::default();
         let pool = Pool {
             state: Mutex::default(),
             has_work: Condvar::new(),
             waker,
-            has_pending_events,
-            is_shutting_down,
+            has_pending_events: AtomicBool::new(false),
+            is_shutting_down: AtomicBool::new(false),
             results: Mutex::new(ResultCache::new(result_cache_bytes)),
         };
-        let (due_times, running) = Default::default();
         ApplyThreads {
             pool: Arc::new(pool),
             delay_max,
             extra_delays: BTreeMap::new(),
-            due_times,
+            due_times: BTreeMap::new(),
             first_due_at: None,
-            running,
+            running: BTreeMap::new(),
             next_check: Monotonic(0),
         }
     }

@@ -51,7 +51,8 @@ impl ArchivedReads {
     pub(crate) fn submit(&mut self, mailbox: &ArchiveMailbox) -> Vec<PendingRead> {
         let mut rejected = Vec::new();
         for (request, read) in self.unsent.drain(..) {
-            let (partition, recovery_epoch) = (request.partition, request.epochs.current());
+            let partition = request.partition;
+            let recovery_epoch = request.epochs.current();
             match mailbox.submit(request) {
                 Some(id) => _ = self.waiting.insert(id, ArchivedRead { partition, recovery_epoch, read }),
                 None => rejected.push(read),

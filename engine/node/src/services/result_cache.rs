@@ -32,8 +32,13 @@ pub(crate) struct ResultCache {
 
 impl ResultCache {
     pub(crate) fn new(bytes_max: usize) -> ResultCache {
-        let (results, eviction_order, block) = Default::default();
-        ResultCache { results, eviction_order, block, bytes: 0, bytes_max }
+        ResultCache {
+            results: BTreeMap::new(),
+            eviction_order: VecDeque::new(),
+            block: BytesMut::new(),
+            bytes: 0,
+            bytes_max,
+        }
     }
 
     /// Caches the results of an entry's records, unless they would evict everything else and still not fit.

@@ -53,6 +53,7 @@ fn send(
     LinkReport { node, is_up }: LinkReport,
 ) {
     let message = PeerBody::Link { node, is_up };
-    let (replicas, records) = Default::default();
+    let replicas = Default::default();
+    let records = Default::default();
     host.network.transport.send(to, PeerMessage { partition, replicas, message, records });
 }

@@ -79,8 +79,16 @@ fn log_facts(map: &PartitionMap, id: PartitionId) -> Option<LogFacts> {
 
 impl<'a> Archiver<'a> {
     pub(crate) fn new(node: &'a LocalNode, buckets: &'a Buckets<'a>, reader: &'a Reader<'a>) -> Archiver<'a> {
-        let (candidates, led, queue, queued, lowest_backlog) = Default::default();
-        Archiver { node, buckets, reader, candidates, led, queue, queued, lowest_backlog }
+        Archiver {
+            node,
+            buckets,
+            reader,
+            candidates: RefCell::default(),
+            led: RefCell::default(),
+            queue: RefCell::default(),
+            queued: Notify::new(),
+            lowest_backlog: Cell::new(None),
+        }
     }
 
     /// Never returns.
@@ -141,9 +149,13 @@ impl<'a> Archiver<'a> {
             let Some(generation) = self.node.leader_generation(id) else { continue };
             let Some(log) = log_facts(map, id) else { continue };
             let seen = (log, self.node.handles.replica(id).watermarks().high_water);
-            let led = all_led.entry(id).or_insert_with(|| {
-                let (sizes, failures) = Default::default();
-                Led { generation, seen, memory: Some(Memory::default()), sizes, next_turn_at: now, failures }
+            let led = all_led.entry(id).or_insert_with(|| Led {
+                generation,
+                seen,
+                memory: Some(Memory::default()),
+                sizes: Sizes::default(),
+                next_turn_at: now,
+                failures: (0, Failure::new()),
             });
             let has_changed = led.seen.0 != log || led.seen != seen && led.failures.0 == 0;
             if let Some(memory) = led.memory.take_if(|_| has_changed || led.next_turn_at <= now) {
@@ -185,7 +197,8 @@ impl<'a> Archiver<'a> {
                     (RETRY_PAUSE.0 * (1 << led.failures.0.min(16))).min(RETRY_PAUSE.1)
                 }
             };
-            (led.sizes, led.next_turn_at) = (memory.sizes, self.node.now().after(pause));
+            led.sizes = memory.sizes;
+            led.next_turn_at = self.node.now().after(pause);
             // The uploads of a backlog must not wait for the next tick.
             if pause.is_zero() && memory.sizes.backlog >= self.node.options.chunk_bytes as u64 {
                 self.queue.borrow_mut().push_back((id, generation, log, memory));
@@ -197,7 +210,8 @@ impl<'a> Archiver<'a> {
 
     /// Finds the partitions that have objects although their logs are no longer tiered, or were deleted.
     async fn survey_bucket(&self) {
-        let (mut pause, mut reported_orphans) = (IDLE_TICK, BTreeSet::new());
+        let mut pause = IDLE_TICK;
+        let mut reported_orphans = BTreeSet::new();
         loop {
             self.node.sleep(pause).await;
             if self.node.catalog().archive().is_some() {

@@ -179,7 +179,8 @@ impl Turn<'_> {
     async fn check_ends(&self, description: &Description, memory: &mut Memory) -> Result<Duration, Failure> {
         let Some(archived) = description.archived else { return Ok(Duration::MAX) };
         if self.node.now() >= memory.next_check_at {
-            let (bucket, start) = (self.buckets.get().await?, description.bounds.start);
+            let bucket = self.buckets.get().await?;
+            let start = description.bounds.start;
             let belongs = |chunk: &Chunk| chunk.belongs_to(&description.recovery_epochs);
             let first_chunks = bucket.list(self.id, start, self.node.options.listing_len, belongs).await?;
             let first_stored = first_chunks.iter().map(|chunk| chunk.start).fold(archived.end, Offset::min);

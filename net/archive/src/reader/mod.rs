@@ -179,7 +179,8 @@ impl<'a> Reader<'a> {
     /// Downloads the frames that a request needs from the offset `from` on, from any chunk that is intact.
     async fn download(&self, request: &ArchiveRequest, from: Offset) -> Result<Span, Failure> {
         let bucket = self.buckets.get().await?;
-        let (mut tried, mut failure) = (Vec::new(), None);
+        let mut tried = Vec::new();
+        let mut failure = None;
         let mut chunks = self.index.cached(request, from);
         let mut is_listed = false;
         loop {
@@ -194,7 +195,8 @@ impl<'a> Reader<'a> {
             if let Some(failure) = failure.take_if(|_| is_listed) {
                 return Err(failure);
             }
-            (chunks, is_listed) = (self.index.listed(&bucket, request, from).await?, true);
+            chunks = self.index.listed(&bucket, request, from).await?;
+            is_listed = true;
             chunks.retain(|chunk| !tried.contains(chunk));
         }
     }

@@ -36,7 +36,8 @@ impl Span {
             && let Some((entries, end)) = self.frames.front_mut()
         {
             if *end <= to && entries.len() <= room {
-                (page.offsets.end, room) = (*end, room - entries.len());
+                page.offsets.end = *end;
+                room -= entries.len();
                 page.entries.extend(self.frames.pop_front().map(|(entries, _)| entries));
                 continue;
             }
@@ -47,7 +48,8 @@ impl Span {
                 if !page.offsets.is_empty() && len + header.record_bytes() > room {
                     break;
                 }
-                (page.offsets.end, len) = (header.offsets().end.min(to), len + header.record_bytes());
+                page.offsets.end = header.offsets().end.min(to);
+                len += header.record_bytes();
             }
             page.entries.extend((len > 0).then(|| entries.split_to(len)));
             self.frames.pop_front_if(|(entries, _)| entries.is_empty());

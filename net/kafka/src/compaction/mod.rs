@@ -278,7 +278,8 @@ impl Compactor<'_> {
     }
 
     fn on_failed(&self, partition: &Partition, error: &Failure) {
-        let (log, id) = (&partition.log_name, partition.replica.id());
+        let log = &partition.log_name;
+        let id = partition.replica.id();
         lock(self.progress).on_failed(id, log, error.to_string());
         // One failure is normal, for example after an election.
         match self.with_schedule(id, |schedule| schedule.on_failed(self.node.now())) {

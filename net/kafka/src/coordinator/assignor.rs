@@ -57,8 +57,8 @@ impl Assignor {
 
 /// Returns the owner of each partition.
 fn range(topic: &SubscribedTopic<'_>) -> Vec<usize> {
-    let (share, remainder) =
-        (topic.partition_count / topic.subscribers.len(), topic.partition_count % topic.subscribers.len());
+    let share = topic.partition_count / topic.subscribers.len();
+    let remainder = topic.partition_count % topic.subscribers.len();
     let ranges = topic.subscribers.iter().enumerate();
     ranges
         .flat_map(|(rank, member)| std::iter::repeat_n(*member, share + usize::from(rank < remainder)))

@@ -241,7 +241,8 @@ impl Consumers {
         around: Surroundings<'_>,
         request: Heartbeat,
     ) -> Result<Progress, Code> {
-        let (id, epoch) = (&request.id.clone(), request.epoch);
+        let id = &request.id.clone();
+        let epoch = request.epoch;
         let predecessor = self.identify(&request)?;
         if epoch < JOIN_EPOCH {
             self.leave(id, epoch, around.now);
@@ -313,7 +314,8 @@ impl Consumers {
     fn leave(&mut self, id: &str, epoch: i32, now: Monotonic) {
         if epoch == AWAY_EPOCH && self.members[id].stored.instance.is_some() {
             self.change(id, |member| {
-                (member.stored.is_away, member.stored.revoking) = (true, PartitionSet::default());
+                member.stored.is_away = true;
+                member.stored.revoking = PartitionSet::default();
                 member.last_heartbeat = now;
             });
         } else {
@@ -381,7 +383,8 @@ impl Consumers {
             self.change(&id, |member| member.stored.rebalance_timeout_ms = timeout_ms);
         }
         let member = self.members.get_mut(&id).expect("the member was identified or added");
-        (member.last_heartbeat, member.is_confirmed) = (around.now, true);
+        member.last_heartbeat = around.now;
+        member.is_confirmed = true;
         if has_matched {
             member.matched_version = Some(around.topics.version());
         }
@@ -403,10 +406,12 @@ impl Consumers {
         });
         let epoch = self.next_epoch();
         self.change(id, |member| {
-            (member.stored.assigned, member.stored.is_away) = (kept, false);
+            member.stored.assigned = kept;
+            member.stored.is_away = false;
             (member.stored.epoch, member.stored.commit_epoch_min) = (epoch, epoch);
             member.stored.revoking.add_all(&surplus);
-            (member.revoking_since, member.has_revoked) = (now, true);
+            member.revoking_since = now;
+            member.has_revoked = true;
         });
         self.grant(id);
     }
@@ -422,7 +427,9 @@ impl Consumers {
         if releases || !surplus.is_empty() {
             self.change(id, |member| {
                 member.stored.assigned = std::mem::take(&mut member.stored.assigned).without(&surplus);
-                (member.stored.revoking, member.revoking_since, member.has_revoked) = (surplus, now, false);
+                member.stored.revoking = surplus;
+                member.revoking_since = now;
+                member.has_revoked = false;
             });
         }
         if self.grant(id) || releases || !self.members[id].stored.revoking.is_empty() {

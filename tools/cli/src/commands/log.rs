@@ -614,8 +614,9 @@ fn alter(alter_args: &AlterArgs) -> Result<Exit, Failure> {
     if *dry_run || edit.is_some() {
         let log = cluster.open_log(name.as_str()).wait().map_err(&to_failure)?;
         let (altered, partition_count) = preview(log.info(), &change, &edit.unwrap_or_default())?;
-        let (checked_cluster, info, properties) =
-            (cluster.clone(), log.info().clone(), altered.properties.clone());
+        let checked_cluster = cluster.clone();
+        let info = log.info().clone();
+        let properties = altered.properties.clone();
         let check = async move { Ok(ConfigEdit::check_change(&checked_cluster, &info, &properties).await) };
         Pending::from_future(check).wait().map_err(&to_failure)?.map_err(Failure::failed)?;
         if *dry_run {

@@ -58,7 +58,8 @@ impl ApplyLag {
     /// Advances the rounds, which may take up to `round_max`. Call it regularly while entries wait to be applied.
     pub(super) fn observe(&mut self, now: Monotonic, progress: ApplyProgress, round_max: Duration) {
         if let Some(round) = self.round.as_mut().filter(|round| round.applied != progress.applied) {
-            (round.applied, round.batch_count) = (progress.applied, round.batch_count.saturating_add(1));
+            round.applied = progress.applied;
+            round.batch_count = round.batch_count.saturating_add(1);
         }
         let is_unfinished = |round: &&mut Round| progress.applied < round.start.applicable;
         if let Some(round) = self.round.as_mut().filter(is_unfinished) {

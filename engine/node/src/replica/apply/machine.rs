@@ -710,7 +710,8 @@ impl Machine {
                     self.health = MachineHealth::Corrupt(reason.clone());
                 }
                 self.unusable_snapshot = (covered_index.max(self.unusable_snapshot.0), reason);
-                (self.unmarked_snapshot, self.requires_snapshot) = (None, true);
+                self.unmarked_snapshot = None;
+                self.requires_snapshot = true;
             }
             InstallOutcome::Rejected(error) => return Err(error),
         }
@@ -855,8 +856,9 @@ impl Machine {
             .on_shard_mut()
             .and_then(|machine| (machine as &mut dyn Any).downcast_mut::<CoreMachine>());
         core.expect("only the consistent core halts").skip(halt.index());
+        self.applied = header.index.prev();
         // Force a snapshot, because a restart after an upgrade could otherwise apply the skipped entries.
-        (self.applied, self.requires_snapshot) = (header.index.prev(), true);
+        self.requires_snapshot = true;
         true
     }
 

@@ -88,7 +88,8 @@ impl DeletionProbe {
 /// Asks a node whether a partition was deleted or, with `is_response`, confirms to the node that it was.
 fn send(cx: &mut Context<'_>, to: NodeId, partition: PartitionId, is_response: bool) {
     let message = PeerBody::Deleted { is_response };
-    let (replicas, records) = Default::default();
+    let replicas = Default::default();
+    let records = Default::default();
     cx.network.transport.send(to, PeerMessage { partition, replicas, message, records });
 }
 
