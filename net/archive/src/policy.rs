@@ -40,7 +40,8 @@ impl Due {
 
     /// Whether an entry is due, if the entries before it have `bytes_before`.
     pub(crate) fn includes(self, bytes_before: u64, appended_at: ReplicatedMs) -> bool {
-        bytes_before < self.bytes || bytes_before < self.aged_bytes && appended_at <= self.appended_by
+        let is_due_by_age = bytes_before < self.aged_bytes && appended_at <= self.appended_by;
+        bytes_before < self.bytes || is_due_by_age
     }
 }
 

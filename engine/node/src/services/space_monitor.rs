@@ -42,8 +42,8 @@ impl SpaceMonitor {
     /// space.
     pub(crate) fn begin_query(&mut self, now: Monotonic, needs_space: impl Fn() -> bool) -> bool {
         self.query_started_at.take_if(|started_at| now.since(*started_at) >= QUERY_TIMEOUT);
-        let is_due = self.query_started_at.is_none()
-            && (now >= self.next_query_at || now >= self.early_query_at && needs_space());
+        let is_due_early = || now >= self.early_query_at && needs_space();
+        let is_due = self.query_started_at.is_none() && (now >= self.next_query_at || is_due_early());
         if is_due {
             self.early_query_at = now.after(QUERY_INTERVAL_SHORT);
             self.query_started_at = Some(now);

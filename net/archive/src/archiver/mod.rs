@@ -157,7 +157,9 @@ impl<'a> Archiver<'a> {
                 next_turn_at: now,
                 failures: (0, Failure::new()),
             });
-            let has_changed = led.seen.0 != log || led.seen != seen && led.failures.0 == 0;
+            let has_log_changed = led.seen.0 != log;
+            let is_backing_off = led.failures.0 > 0;
+            let has_changed = has_log_changed || (led.seen != seen && !is_backing_off);
             if let Some(memory) = led.memory.take_if(|_| has_changed || led.next_turn_at <= now) {
                 led.seen = seen;
                 self.queue.borrow_mut().push_back((id, led.generation, log, memory));

@@ -42,8 +42,9 @@ impl Span {
                 continue;
             }
             // A frame is split only if that is necessary, because its rest may have to be downloaded again.
+            let must_split = *end > to || page.entries.is_empty();
             let mut len = 0;
-            while (*end > to || page.entries.is_empty()) && page.offsets.end < to && len < entries.len() {
+            while must_split && page.offsets.end < to && len < entries.len() {
                 let header = first_header(&entries[len..])?;
                 if !page.offsets.is_empty() && len + header.record_bytes() > room {
                     break;

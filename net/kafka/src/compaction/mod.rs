@@ -264,8 +264,8 @@ impl Compactor<'_> {
         };
         // A cursor within a batch makes the cycle end before that batch.
         let is_worthwhile = |limit| {
-            limit > backlog.dirty.start && limit >= backlog.end_min
-                || policy.is_due(&Backlog { limit, ..backlog }, now)
+            let makes_progress = limit > backlog.dirty.start && limit >= backlog.end_min;
+            makes_progress || policy.is_due(&Backlog { limit, ..backlog }, now)
         };
         let cycle = Cycle { leader, description: &description };
         let offsets = cycle.run(expiry, budget, (backlog.limit, is_worthwhile)).await?;

@@ -420,7 +420,9 @@ impl Consumers {
     fn advance(&mut self, id: &str, now: Monotonic) {
         let Member { stored, target, has_revoked, .. } = &self.members[id];
         let releases = !stored.revoking.is_empty();
-        if releases && !has_revoked || !releases && stored.assigned == *target {
+        let is_still_revoking = releases && !has_revoked;
+        let is_at_target = || !releases && stored.assigned == *target;
+        if is_still_revoking || is_at_target() {
             return;
         }
         let surplus = stored.assigned.clone().without(target);
@@ -460,9 +462,11 @@ impl Consumers {
     /// Removes the members whose sessions have expired, or which have not given up partitions in time.
     pub(super) fn tick(&mut self, now: Monotonic) {
         let is_expired = |Member { stored, last_heartbeat, revoking_since, .. }: &Member| {
-            now.since(*last_heartbeat) >= millis(stored.session_timeout_ms)
-                || !stored.revoking.is_empty()
+            let is_revocation_overdue = || {
+                !stored.revoking.is_empty()
                     && now.since(*revoking_since) >= millis(stored.rebalance_timeout_ms)
+            };
+            now.since(*last_heartbeat) >= millis(stored.session_timeout_ms) || is_revocation_overdue()
         };
         let expired = self.members.iter().filter(|(_, member)| is_expired(member)).map(|(id, _)| id.clone());
         Vec::from_iter(expired).iter().for_each(|id| _ = self.remove(id));

@@ -158,8 +158,8 @@ impl Group {
 
     /// Whether the group's type is `consumer`, and not `classic`.
     pub(crate) fn uses_consumer_protocol(&self) -> bool {
-        self.members.is_empty()
-            && (!self.consumers.is_empty() || self.current.protocol == CONSUMER_PROTOCOL && !self.is_dead())
+        let had_consumers_last = || self.current.protocol == CONSUMER_PROTOCOL && !self.is_dead();
+        self.members.is_empty() && (!self.consumers.is_empty() || had_consumers_last())
     }
 
     /// Whether the group has no members, and nobody is about to join it.
@@ -565,7 +565,8 @@ impl Group {
             && self.members.values().all(|member| member.join_waiter.is_some());
         let may_complete_early = all_joined && cx.now >= not_before;
         let is_due = may_complete_early || cx.now >= deadline || self.members.is_empty();
-        if !is_due || !self.members.is_empty() && self.consumers.hold_partitions() {
+        let waits_for_consumers = || !self.members.is_empty() && self.consumers.hold_partitions();
+        if !is_due || waits_for_consumers() {
             return;
         }
         self.members.retain(|_, member| member.join_waiter.is_some() || member.info.instance.is_some());

@@ -113,10 +113,11 @@ fn validate(client: &Client<'_>, request: &wire::Request, version: i16) -> Resul
     let is_complete = request.rebalance_timeout_ms >= 0
         && request.owned.as_ref().is_some_and(Vec::is_empty)
         && (request.topics.is_some() || request.pattern.is_some());
+    let is_away_without_instance = request.epoch == AWAY_EPOCH && request.instance.is_none();
     let invalid = |reason: &str| Err(Code::INVALID_REQUEST.with_message(reason));
     if !is_valid_name(&id) || !request.instance.iter().all(is_valid_name) {
         return invalid("a member ID and an instance ID must have 1 to 512 bytes");
-    } else if request.epoch < AWAY_EPOCH || request.epoch == AWAY_EPOCH && request.instance.is_none() {
+    } else if request.epoch < AWAY_EPOCH || is_away_without_instance {
         return invalid("the member epoch is invalid");
     } else if is_joining && !is_complete {
         return invalid(

@@ -76,12 +76,12 @@ impl SnapshotFacts {
             DiskRoom::Short => self.log_bytes >= self.snapshot_bytes / SHORT_SPACE_DIVISOR,
             DiskRoom::Full => true,
         };
-        let delay =
-            if self.awaits_flush || frees_space && is_for_space && self.log_bytes >= RELEASED_BYTES_MIN {
-                Some(RELEASE_INTERVAL)
-            } else {
-                outweighs_state(SMALL_LOG_BYTES).then_some(SLOW_LOG_INTERVAL)
-            };
+        let relieves_disk = frees_space && is_for_space && self.log_bytes >= RELEASED_BYTES_MIN;
+        let delay = if self.awaits_flush || relieves_disk {
+            Some(RELEASE_INTERVAL)
+        } else {
+            outweighs_state(SMALL_LOG_BYTES).then_some(SLOW_LOG_INTERVAL)
+        };
         Monotonic::earliest([delay, options.snapshot_interval].map(|delay| Some(self.last_at.after(delay?))))
     }
 
