@@ -10,7 +10,8 @@ use tidelog_metadata::LocalRetention;
 use tidelog_types::{LogSettings, ReplicatedMs, Suspended};
 
 /// The bounds on how long a record that exceeds the local age waits for a full chunk, in milliseconds.
-const WAIT_MS: (u64, u64) = (1000, 3600 * 1000);
+const WAIT_MS_MIN: u64 = 1000;
+const WAIT_MS_MAX: u64 = 3600 * 1000;
 
 /// The local records of a partition.
 #[derive(Clone, Copy, Debug)]
@@ -60,7 +61,7 @@ impl Policy {
     /// The time at which the first local record is uploaded, even if it fills no chunk.
     fn overdue_at(self, local: &LocalRecords) -> Option<u64> {
         let age_ms = self.retention.age_ms?;
-        Some(local.oldest?.0.saturating_add(age_ms).saturating_add(age_ms.clamp(WAIT_MS.0, WAIT_MS.1)))
+        Some(local.oldest?.0.saturating_add(age_ms).saturating_add(age_ms.clamp(WAIT_MS_MIN, WAIT_MS_MAX)))
     }
 
     /// The bytes that exceed the local retention.
@@ -84,7 +85,7 @@ impl Policy {
     pub(crate) fn time_left(self, local: &LocalRecords) -> Option<Duration> {
         let overdue_at = self.overdue_at(local)?;
         // With a chunk's worth of records, a chunk can fill at any time once the first record exceeds the limit.
-        let aged_at = local.oldest?.0.saturating_add(self.retention.age_ms?).max(local.now.0 + WAIT_MS.0);
+        let aged_at = local.oldest?.0.saturating_add(self.retention.age_ms?).max(local.now.0 + WAIT_MS_MIN);
         let at = if local.bytes >= self.chunk_bytes { aged_at.min(overdue_at) } else { overdue_at };
         Some(Duration::from_millis(at.saturating_sub(local.now.0)))
     }

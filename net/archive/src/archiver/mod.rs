@@ -26,7 +26,8 @@ const IDLE_TICK: Duration = Duration::from_secs(1);
 /// The number of partitions that have their turns at once.
 const TURNS_MAX: usize = 4;
 /// The bounds on the pause after a failed turn, which doubles each time.
-const RETRY_PAUSE: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(15));
+const RETRY_PAUSE_MIN: Duration = Duration::from_millis(250);
+const RETRY_PAUSE_MAX: Duration = Duration::from_secs(15);
 /// A turn may fail after an election or a trim, so only this many failures in a row are reported.
 const FAILURES_MAX: u32 = 3;
 /// The longest time between two turns of a partition.
@@ -34,7 +35,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(3600);
 /// The number of times that the bucket's prefixes are listed within the deletion delay.
 const SURVEYS_PER_DELAY: u32 = 144;
 /// A backlog is reported if it has more than this many chunks, and has not shrunk within this time.
-const BACKLOG_LIMIT: (u64, Duration) = (32, Duration::from_secs(30));
+const BACKLOG_CHUNKS_MAX: u64 = 32;
+const BACKLOG_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The sizes of partitions in bytes. See [`tidelog_protocol::ArchiveReport`].
 #[derive(Clone, Copy, Debug, Default)]
@@ -114,7 +116,7 @@ impl<'a> Archiver<'a> {
             return Some(format!("{} cannot be archived: {}", self.node.subject(*id), led.failures.1));
         }
         let (_, since) = self.lowest_backlog.get()?;
-        (self.node.now().since(since) >= BACKLOG_LIMIT.1).then(|| {
+        (self.node.now().since(since) >= BACKLOG_TIMEOUT).then(|| {
             format!(
                 "the bucket is slower than the appends: {} MiB await their upload",
                 self.sizes().backlog >> 20
@@ -172,7 +174,7 @@ impl<'a> Archiver<'a> {
     fn watch_backlog(&self) {
         let backlog = self.sizes().backlog;
         // Each partition may hold back one chunk in any case.
-        let chunks_max = BACKLOG_LIMIT.0 + self.led.borrow().len() as u64;
+        let chunks_max = BACKLOG_CHUNKS_MAX + self.led.borrow().len() as u64;
         let lowest = self.lowest_backlog.get().filter(|(lowest, _)| *lowest <= backlog);
         let is_large = backlog > chunks_max * self.node.options.chunk_bytes as u64;
         self.lowest_backlog.set(is_large.then(|| lowest.unwrap_or((backlog, self.node.now()))));
@@ -196,7 +198,7 @@ impl<'a> Archiver<'a> {
                 Err(failure) => {
                     tracing::debug!(partition = %id, failure, "a turn of the archive has failed");
                     led.failures = (led.failures.0.saturating_add(1), failure);
-                    (RETRY_PAUSE.0 * (1 << led.failures.0.min(16))).min(RETRY_PAUSE.1)
+                    (RETRY_PAUSE_MIN * (1 << led.failures.0.min(16))).min(RETRY_PAUSE_MAX)
                 }
             };
             led.sizes = memory.sizes;
@@ -220,7 +222,7 @@ impl<'a> Archiver<'a> {
                 // The regular check of the bucket reports a failure.
                 let interval = self.node.options.deletion_delay / SURVEYS_PER_DELAY;
                 let result = self.survey(&mut reported_orphans).await;
-                pause = result.map_or(RETRY_PAUSE.1.min(interval), |()| interval).max(IDLE_TICK);
+                pause = result.map_or(RETRY_PAUSE_MAX.min(interval), |()| interval).max(IDLE_TICK);
             }
         }
     }
