@@ -3,8 +3,8 @@
 //! The log start is replicated as an entry, and takes effect when that entry is committed. Readers see nothing below it
 //! on any replica. The low-water mark is local to a node. It advances only over entries that a durable snapshot or the
 //! committed log start covers (invariant 10), and never decreases (invariant 2). Each advance is a log operation, and
-//! takes effect only when the WAL reports its ticket as durable. The *snapshot mark* is the log operation that records
-//! which entries a durable snapshot covers. Numbered invariants are listed in `docs/internals/invariants.md`.
+//! takes effect only when the WAL reports its ticket as durable. Numbered invariants are listed in
+//! `docs/internals/invariants.md`.
 //!
 //! The shard decides when to advance the low-water mark, because only the shard knows about readers, backups and the
 //! state machine. `durability/marks.rs` checks the limits. The layer above Raft decides when to propose a log start.

@@ -9,7 +9,7 @@
 //! All other addresses are only candidates to try: seeds from the configuration, and *hints*, which are unverified
 //! addresses that other nodes have reported. A node can therefore find its peers without any quorum.
 //!
-//! A data directory belongs either to an initial member or to a *joined* node, which the core admitted later.
+//! A data directory belongs either to an initial member or to a joined node.
 
 mod file;
 

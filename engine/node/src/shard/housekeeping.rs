@@ -1,6 +1,6 @@
-//! The *housekeeping* of a shard: the steps of a tick that appends do not need. This file has the steps that may change
-//! the state of the WAL, and `running::housekeeping` has the others. The steps are spread over the phases of the tick.
-//! A tick runs either all of them or none, so every step must be safe to call when it has nothing to do.
+//! The steps of a shard's housekeeping that may change the state of the WAL. `running::housekeeping` has the others.
+//! The steps are spread over the phases of the tick. A tick runs either all of them or none, so every step must be safe
+//! to call when it has nothing to do.
 //!
 //! A service declares when it needs the housekeeping by listing a task in `ShardServices::tasks`. A tick may skip the
 //! housekeeping only if no task has work or an expired deadline (invariant 49 in `docs/internals/invariants.md`).
