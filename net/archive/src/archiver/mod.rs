@@ -55,8 +55,17 @@ struct Led {
     memory: Option<Memory>,
     sizes: Sizes,
     next_turn_at: Monotonic,
-    /// The number of turns in a row that have failed, and the last reason.
-    failures: (u32, Failure),
+    /// The number of turns in a row that have failed.
+    failure_count: u32,
+    last_failure: Failure,
+}
+
+/// A turn that waits until fewer than [`TURNS_MAX`] others run.
+struct QueuedTurn {
+    id: PartitionId,
+    generation: Generation,
+    log: LogFacts,
+    memory: Memory,
 }
 
 pub(crate) struct Archiver<'a> {
@@ -66,7 +75,7 @@ pub(crate) struct Archiver<'a> {
     /// The partitions that are or were tiered, as far as this node knows.
     candidates: RefCell<BTreeSet<PartitionId>>,
     led: RefCell<BTreeMap<PartitionId, Led>>,
-    queue: RefCell<VecDeque<(PartitionId, Generation, LogFacts, Memory)>>,
+    queue: RefCell<VecDeque<QueuedTurn>>,
     queued: Notify,
     /// The lowest backlog since it has exceeded its limit, and the time at which it was that low.
     lowest_backlog: Cell<Option<(u64, Monotonic)>>,
@@ -112,8 +121,8 @@ impl<'a> Archiver<'a> {
 
     pub(crate) fn problem(&self) -> Option<String> {
         let led = self.led.borrow();
-        if let Some((id, led)) = led.iter().find(|(_, led)| led.failures.0 >= FAILURES_MAX) {
-            return Some(format!("{} cannot be archived: {}", self.node.subject(*id), led.failures.1));
+        if let Some((id, led)) = led.iter().find(|(_, led)| led.failure_count >= FAILURES_MAX) {
+            return Some(format!("{} cannot be archived: {}", self.node.subject(*id), led.last_failure));
         }
         let (_, since) = self.lowest_backlog.get()?;
         (self.node.now().since(since) >= BACKLOG_TIMEOUT).then(|| {
@@ -157,14 +166,15 @@ impl<'a> Archiver<'a> {
                 memory: Some(Memory::default()),
                 sizes: Sizes::default(),
                 next_turn_at: now,
-                failures: (0, Failure::new()),
+                failure_count: 0,
+                last_failure: Failure::new(),
             });
             let has_log_changed = led.seen.0 != log;
-            let is_backing_off = led.failures.0 > 0;
+            let is_backing_off = led.failure_count > 0;
             let has_changed = has_log_changed || (led.seen != seen && !is_backing_off);
             if let Some(memory) = led.memory.take_if(|_| has_changed || led.next_turn_at <= now) {
                 led.seen = seen;
-                self.queue.borrow_mut().push_back((id, led.generation, log, memory));
+                self.queue.borrow_mut().push_back(QueuedTurn { id, generation, log, memory });
                 self.queued.notify_one();
             }
         }
@@ -182,7 +192,8 @@ impl<'a> Archiver<'a> {
 
     async fn take_turns(&self) {
         loop {
-            let Some((id, generation, log, mut memory)) = self.queue.borrow_mut().pop_front() else {
+            let Some(QueuedTurn { id, generation, log, mut memory }) = self.queue.borrow_mut().pop_front()
+            else {
                 self.queued.notified().await;
                 continue;
             };
@@ -192,20 +203,21 @@ impl<'a> Archiver<'a> {
             let Some(led) = all_led.get_mut(&id).filter(|led| led.generation == generation) else { continue };
             let pause = match outcome {
                 Ok(pause) => {
-                    led.failures.0 = 0;
+                    led.failure_count = 0;
                     pause.min(PAUSE_MAX)
                 }
                 Err(failure) => {
                     tracing::debug!(partition = %id, failure, "a turn of the archive has failed");
-                    led.failures = (led.failures.0.saturating_add(1), failure);
-                    (RETRY_PAUSE_MIN * (1 << led.failures.0.min(16))).min(RETRY_PAUSE_MAX)
+                    led.failure_count = led.failure_count.saturating_add(1);
+                    led.last_failure = failure;
+                    (RETRY_PAUSE_MIN * (1 << led.failure_count.min(16))).min(RETRY_PAUSE_MAX)
                 }
             };
             led.sizes = memory.sizes;
             led.next_turn_at = self.node.now().after(pause);
             // The uploads of a backlog must not wait for the next tick.
             if pause.is_zero() && memory.sizes.backlog >= self.node.options.chunk_bytes as u64 {
-                self.queue.borrow_mut().push_back((id, generation, log, memory));
+                self.queue.borrow_mut().push_back(QueuedTurn { id, generation, log, memory });
             } else {
                 led.memory = Some(memory);
             }
