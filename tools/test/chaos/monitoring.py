@@ -376,10 +376,13 @@ async def disk_full(drill, node):
         await drill.append(0, MIB // 2)
         return 'disk is full' in (await get(admin(node), '/readyz'))[1]
 
+    # Otherwise the partition may move to another node before the spare segments are used up.
+    await run_checked(*drill.rig.commands.line('cluster', 'set', balancing='off'))
     ballast = fill_disk(node)
     await until('the end of the prepared segments', is_full)
     yield Expected('disk_full', [node], unready={node: 'disk'})
     ballast.unlink()
+    await run_checked(*drill.rig.commands.line('cluster', 'set', balancing='on'))
 
 
 @fault
@@ -396,6 +399,8 @@ async def leaderless(drill, node):
 @fault
 async def possible_loss(drill, node):
     """An adopted directory begins a recovery epoch, as a truncation does. Every node has a replica of the core."""
+    # A partition that has just left the node would raise the alarm during a later fault, if balancing brought it back.
+    await run_checked(*drill.rig.commands.line('cluster', 'set', balancing='off'))
     await node.end(signal.SIGTERM)
     # Tidelog recognises a copy by its identity file, so the large WAL need not be copied.
     await run_checked('cp', '-a', identity := f'{node.data}/identity', f'{identity}.copy')
