@@ -19,7 +19,7 @@ pub enum Fitness {
     #[default]
     Fit,
     /// The partition is tiered, and its node cannot use the bucket, so uploads and reads of archived records would
-    /// wait. An outage of the bucket puts all replicas at this level, which then must not be worse than being fit.
+    /// wait. An outage of the bucket puts all replicas at this level, so it does not delay a campaign.
     NoBucket,
     /// Its node does not run the partition's state machine, so appends would get no results.
     LogOnly,
@@ -103,9 +103,8 @@ impl TransferCause {
         match self {
             Requested | Shutdown | Removal | DiskStalled => true,
             DiskLagging | DiskFull | Drained | StateMachine | LogOnly => target < leader,
-            NoBucket => target == Fitness::Fit,
+            NoBucket | Balancing => target == Fitness::Fit,
             CutLink => target <= Fitness::NoBucket,
-            Balancing => target <= leader.min(Fitness::NoBucket),
         }
     }
 }
@@ -146,9 +145,9 @@ mod tests {
     }
 
     #[test]
-    fn voter_without_the_bucket_is_a_target_for_balancing_only_if_the_leader_has_none_either() {
-        assert!(!TransferCause::Balancing.accepts(Fit, NoBucket));
-        assert!(TransferCause::Balancing.accepts(NoBucket, NoBucket));
+    fn voter_without_the_bucket_is_no_target_unless_the_leader_has_a_worse_fault() {
+        assert!(TransferCause::CutLink.accepts(Fit, NoBucket));
+        assert!(!TransferCause::Balancing.accepts(NoBucket, NoBucket));
         assert!(!TransferCause::NoBucket.accepts(NoBucket, NoBucket));
     }
 }

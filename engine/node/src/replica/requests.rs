@@ -3,7 +3,9 @@
 use super::PartitionReplica;
 use super::apply::{AwaitedEntry, Waiter};
 use super::context::Context;
-use super::members::{RecoveryHandler, change_error, client_reason, is_last_copy, requested_change};
+use super::members::{
+    FitnessReports, RecoveryHandler, change_error, client_reason, is_last_copy, requested_change,
+};
 use super::read::{AwaitedReply, RoundWaiter};
 use super::rejections::request_error;
 use super::write::{
@@ -444,16 +446,22 @@ impl PartitionReplica {
         }
     }
 
-    /// Transfers the leadership of a tiered partition if this node has lost its access to the bucket. The followers get
-    /// an election timeout to report that they have none either.
+    /// Transfers the leadership of a tiered partition if this node has lost its access to the bucket.
+    ///
+    /// A follower counts as fit until it reports otherwise, which it cannot do right after a restart or an election. So
+    /// a successor must have looked fit for as long as a report lasts.
     pub(super) fn transfer_if_bucket_is_lost(&mut self, cx: &mut Context<'_>) {
+        if !self.replica.environment().is_missing_bucket {
+            return;
+        }
         let now = cx.clock.now;
-        if cx.cluster.bucket_access == BucketAccess::Lost
-            && self.replica.environment().is_missing_bucket
-            && self.replica.is_leader()
-            && self.fitness.reported_for(now) >= self.replica.status().election_timeout
-            && !self.transfers.is_backing_off(now)
-        {
+        let has_successor = cx.cluster.bucket_access == BucketAccess::Lost
+            && self.replica.leading().is_some_and(|leading| {
+                leading.transfer_target(cx.clock, TransferCause::NoBucket, &|_| true).is_some()
+            });
+        let is_due =
+            self.fitness.observe_successor(has_successor, now) >= FitnessReports::lifetime(&self.replica);
+        if is_due && !self.transfers.is_backing_off(now) {
             _ = self.begin_transfer(cx, TransferCause::NoBucket, None);
         }
     }

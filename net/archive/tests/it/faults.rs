@@ -214,10 +214,13 @@ fn outage_of_the_bucket_moves_no_leadership() {
     // A node that restarts during an outage must not pass for one that has the bucket.
     harness.bucket.state().fault = Fault::Slow(40_000);
     harness.wait(120);
-    harness.cut_power(1 + leader % 3);
-    harness.start(1 + leader % 3);
-    harness.wait(120);
-    assert_eq!(leadership(&harness), before);
+    for downtime in [0, 1, 5, 20] {
+        harness.cut_power(1 + leader % 3);
+        harness.wait(downtime);
+        harness.start(1 + leader % 3);
+        harness.wait(30);
+        assert_eq!(leadership(&harness), before, "after {downtime} s");
+    }
 }
 
 #[test]

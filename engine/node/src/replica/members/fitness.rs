@@ -23,8 +23,8 @@ struct UnfitPeriod {
     since: Monotonic,
     /// The last reported fitness, and the leadership that it was reported to.
     reported: (Fitness, Option<NodeId>, Generation),
-    /// The time at which either has last changed.
-    reported_since: Monotonic,
+    /// The time since which this leader has had a fit successor without interruption.
+    successor_since: Option<Monotonic>,
     repeat_at: Monotonic,
 }
 
@@ -47,10 +47,10 @@ impl FitnessReports {
         let continued = self.0.as_ref().filter(|period| period.reported.0 > Fitness::NoBucket);
         let since = continued.map_or(now, |period| period.since);
         let unchanged = self.0.as_ref().filter(|period| period.reported == reported);
-        let reported_since = unchanged.map_or(now, |period| period.reported_since);
+        let successor_since = unchanged.and_then(|period| period.successor_since);
         let repeat_at = now.after(status.election_timeout);
         self.0 = (fitness != Fitness::Fit)
-            .then(|| Box::new(UnfitPeriod { since, reported, reported_since, repeat_at }));
+            .then(|| Box::new(UnfitPeriod { since, reported, successor_since, repeat_at }));
         let leader = replica.leader().filter(|_| !replica.is_leader());
         if let Some(leader) = leader.and_then(|leader| replica.configuration().member(leader)) {
             peers.send(replica, leader, PeerBody::Fitness(fitness), Default::default());
@@ -62,9 +62,11 @@ impl FitnessReports {
         self.0.as_ref().map_or(Duration::ZERO, |period| now.since(period.since))
     }
 
-    /// The time for which the replica has been equally unfit under the current leader.
-    pub(crate) fn reported_for(&self, now: Monotonic) -> Duration {
-        self.0.as_ref().map_or(Duration::ZERO, |period| now.since(period.reported_since))
+    /// Records whether an unfit leader has a fit successor now, and returns for how long it has had one.
+    pub(crate) fn observe_successor(&mut self, has_successor: bool, now: Monotonic) -> Duration {
+        let Some(period) = &mut self.0 else { return Duration::ZERO };
+        period.successor_since = has_successor.then(|| period.successor_since.unwrap_or(now));
+        period.successor_since.map_or(Duration::ZERO, |since| now.since(since))
     }
 
     /// The time at which an unfit replica must be assessed again.

@@ -92,7 +92,7 @@ fn check_little_cpu(run: &mut Run) -> CheckResult {
 
 /// The leader of a tiered partition cannot reach the bucket. It must hand over once, and must not lead again.
 fn check_bucket_loss(run: &mut Run) -> CheckResult {
-    let duration = 6 * archives::CHECK_INTERVAL + 4 * run.testbed.profile.election_timeout_max();
+    let duration = 6 * archives::CHECK_INTERVAL + 8 * run.testbed.profile.election_timeout_max();
     // After the faults, the followers take this long to count as fit.
     run.run_for(nanos(duration))?;
     let mut victim = None;
