@@ -273,7 +273,10 @@ impl Bucket<'_> {
                 result => result.map(Some),
             }
         };
-        let bytes = self.request(get).await?.ok_or_else(|| self.object_failure(path, "is missing"))?;
+        let Some(bytes) = self.request(get).await? else {
+            self.check_identity().await?;
+            return Err(self.object_failure(path, "is missing"));
+        };
         count(&self.node.traffic.downloaded_bytes, bytes.len());
         if bytes.len() as u64 == range.end - range.start {
             Ok(bytes)
@@ -300,9 +303,14 @@ impl Bucket<'_> {
             {
                 chunks.extend(Chunk::parse(&name).filter(|chunk| chunk.end > offset && is_wanted(chunk)));
             }
-            Ok(chunks.into_iter().collect())
+            Ok(Vec::from_iter(chunks))
         };
-        self.request(list).await
+        let chunks = self.request(list).await?;
+        // A bucket that is no longer mounted must not be reported as the loss of an object, whose remedy is a trim.
+        if chunks.is_empty() {
+            self.check_identity().await?;
+        }
+        Ok(chunks)
     }
 
     /// Returns the partitions that have objects.

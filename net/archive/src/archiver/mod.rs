@@ -85,7 +85,13 @@ fn log_facts(map: &PartitionMap, id: PartitionId) -> Option<LogFacts> {
     let entry = map.entry(id)?;
     let log = map.log(entry.log)?;
     let has_state_machine = entry.state_machines.has_state_machine;
-    Some(LogFacts { settings_version: log.version, retention: log.local_retention(), has_state_machine })
+    let bucket_id = map.archive().and_then(|bucket| bucket.id);
+    Some(LogFacts {
+        settings_version: log.version,
+        retention: log.local_retention(),
+        has_state_machine,
+        bucket_id,
+    })
 }
 
 impl<'a> Archiver<'a> {

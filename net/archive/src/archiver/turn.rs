@@ -36,13 +36,15 @@ pub(super) struct Memory {
     attempt: Option<((Offset, u64), Due)>,
 }
 
-/// A partition's log, as the catalog describes it.
+/// A partition's log, as the catalog describes it. A change causes a turn at once, even after failures.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct LogFacts {
     pub(super) settings_version: u64,
     /// `None` if the log is no longer tiered.
     pub(super) retention: Option<LocalRetention>,
     pub(super) has_state_machine: bool,
+    /// The id of the cluster's bucket, once it has a usable one.
+    pub(super) bucket_id: Option<u64>,
 }
 
 pub(super) struct Turn<'a> {

@@ -117,6 +117,17 @@ fn bucket_that_is_emptied_or_foreign_is_not_used() {
     }
 }
 
+/// Regression: the first alarm named a missing object, for which the runbook advises a trim.
+#[test]
+fn bucket_that_vanishes_is_not_reported_as_a_lost_object() {
+    let mut harness = with_archived_records();
+    for path in harness.bucket.chunks().into_iter().chain(["tidelog-archive".into()]) {
+        immediately(harness.bucket.objects.delete(&path)).unwrap();
+    }
+    let error = harness.read_page(1, 0).unwrap_err().to_string();
+    assert!(error.contains("has no identity file"), "{error}");
+}
+
 /// Regression: a cluster adopted the objects of another one, and returned their records as its own.
 #[test]
 fn bucket_with_objects_but_no_identity_is_not_adopted() {
@@ -242,6 +253,9 @@ fn tiered_log_without_a_bucket_is_reported() {
     let mut harness = with_archived_records();
     harness.nodes.run(harness.cluster.set_archive(None)).unwrap();
     expect_no_release(&mut harness, "the cluster has no bucket");
+    harness.wait(20);
     harness.nodes.run(harness.cluster.set_archive(Some("s3://bucket"))).unwrap();
+    harness.wait(4);
+    assert_eq!(harness.alarm(1), None, "a new bucket must end the pause between two attempts");
     expect_recovery(&mut harness, 0);
 }
