@@ -620,6 +620,7 @@ fn alter(alter_args: &AlterArgs) -> Result<Exit, Failure> {
         let check = async move { Ok(ConfigEdit::check_change(&checked_cluster, &info, &properties).await) };
         Pending::from_future(check).wait().map_err(&to_failure)?.map_err(Failure::failed)?;
         if *dry_run {
+            warn_of_missing_bucket(&cluster, &altered);
             let line = LogLine { partition_count, dry_run: true, ..LogLine::of(&altered) };
             let text = || {
                 format!(
