@@ -456,7 +456,7 @@ impl PartitionReplica {
         }
         let now = cx.clock.now;
         let has_successor = cx.cluster.bucket_access == BucketAccess::Lost
-            && self.replica.leading().is_some_and(|leading| {
+            && self.replica.leading_view().is_some_and(|leading| {
                 leading.transfer_target(cx.clock, TransferCause::NoBucket, &|_| true).is_some()
             });
         let is_due =
