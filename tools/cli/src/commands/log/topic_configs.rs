@@ -45,7 +45,7 @@ impl TopicConfigArgs {
 pub(super) fn warn_of_missing_bucket(cluster: &Cluster, log: &LogInfo) {
     if log.local_retention().is_some() && matches!(cluster.archive().wait(), Ok(None)) {
         logging::eprint_line(&format!(
-            "warning: the log {} is tiered, but the cluster has no bucket. Set one with `tidelog cluster set --archive`",
+            "warning: log {} is tiered, but the cluster has no bucket. Set one with `tidelog cluster set --archive`",
             log.name
         ));
     }
