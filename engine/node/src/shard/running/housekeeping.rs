@@ -85,7 +85,7 @@ impl RunningShard<'_> {
         open.replicas.running.set_disk_room(DiskRoom::of(&open.wal));
     }
 
-    /// Follows the node's access to the cluster's bucket. Idle replicas have no timer, so they are told of a change.
+    /// Follows the node's access to the cluster's bucket. Idle replicas have no timer, so a change wakes them all.
     pub(in crate::shard) fn check_bucket_access(&mut self, io: &mut dyn Io) {
         let has_bucket = self.open.catalog.map().is_some_and(|map| map.archive().is_some());
         let access = match has_bucket.then(|| self.base.inbox.archive().access()) {
