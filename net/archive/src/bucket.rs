@@ -21,6 +21,7 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 use tidelog_metadata::{ArchiveBucket, Command};
+use tidelog_node::internal::engine::BucketAccess;
 use tidelog_protocol::{Request, Write};
 use tidelog_types::{Offset, PartitionId};
 
@@ -54,10 +55,16 @@ impl<'a> Buckets<'a> {
     pub(crate) async fn watch(&self) {
         loop {
             let setting = self.node.catalog().archive().cloned();
-            let check = async { self.get().await?.check_identity().await };
-            let result = if setting.is_some() { check.await } else { Ok(()) };
-            self.node.handles.set_bucket_access(self.access.borrow_mut().record(result, self.node.now()));
             let interval = self.node.options.check_interval;
+            let access = if setting.is_some() {
+                let result = async { self.get().await?.check_identity().await }.await;
+                self.access.borrow_mut().record(result, self.node.now())
+            } else {
+                // This is no successful check, because a node that has just started may not have the catalog yet.
+                self.access.replace(AccessMonitor::new(interval));
+                BucketAccess::Uncertain
+            };
+            self.node.handles.set_bucket_access(access);
             let next_check_at = self.node.now().after(interval);
             loop {
                 self.node.sleep(interval / RECHECKS_PER_INTERVAL).await;

@@ -89,14 +89,8 @@ impl Harness {
         let engine = self.nodes.engine(NodeId(node));
         let (handles, cluster) = (engine.handles(), engine.cluster());
         let store = Store { objects: Arc::new(self.bucket.seen_by(node)), directory: None };
-        let archive = tidelog_archive::run(handles, cluster, OPTIONS, move |_| Ok(store.clone()));
-        // As in `tidelog_archive::attach`, the archive begins once the node serves.
-        let serving = engine.wait_serving(|_| {});
-        let (archive, abort) = abortable(async move {
-            if serving.await.is_ok() {
-                archive().await;
-            }
-        });
+        let (archive, abort) =
+            abortable(tidelog_archive::run(handles, cluster, OPTIONS, move |_| Ok(store.clone()))());
         // The set polls the archive only when it was woken.
         drop(self.nodes.spawn(FuturesUnordered::from_iter([archive]).count()));
         self.archives.insert(node, abort);
