@@ -12,6 +12,7 @@ mod connecting;
 mod hosts;
 
 mod docs;
+mod frozen;
 mod kafka_work;
 mod logs;
 mod mistakes;

@@ -34,24 +34,33 @@ const RECORDED_COMMANDS: &str = include_str!("../backup-0.3/expected.jsonl");
 const USERS: [(&str, &str); 2] = [("shop", "first-password"), ("later", "second-password")];
 const NODES: [u64; 2] = [1, 2];
 
-/// A directory with the unpacked backup, and with the configuration of a new cluster to restore it into.
-struct RestoreTarget {
-    dir: TempDir,
+/// A directory with unpacked recordings, and with the configuration of a cluster of two nodes. The cluster is new,
+/// unless the recordings contain its data directories.
+pub(crate) struct Recording {
+    pub(crate) dir: TempDir,
     /// The address of the first node.
-    address: String,
+    pub(crate) address: String,
 }
 
-impl RestoreTarget {
-    fn new(archive: &[u8]) -> RestoreTarget {
+impl Recording {
+    pub(crate) fn new(archives: &[&[u8]]) -> Recording {
         let dir = TempDir::new().unwrap();
-        tar::Archive::new(flate2::read::GzDecoder::new(archive)).unpack(&dir).unwrap();
+        for &archive in archives {
+            tar::Archive::new(flate2::read::GzDecoder::new(archive)).unpack(&dir).unwrap();
+        }
         let [first, second] = NODES.map(|_| free_address().to_string());
         for (id, address) in NODES.into_iter().zip([&first, &second]) {
             let config = format!(
                 r#"
                 profile = "laptop"
-                node = {{ id = {id}, shards = 1, create = true, data_dir = "data{id}", listen = "{address}" }}
                 wal = {{ segment_size = "16MiB", spare_segments = 1, budget = "64MiB" }}
+                [node]
+                id = {id}
+                shards = 1
+                create = true
+                reject_copied_dir = false
+                data_dir = "data{id}"
+                listen = "{address}"
                 [cluster]
                 name = "frozen"
                 partitions = 1
@@ -60,17 +69,17 @@ impl RestoreTarget {
             );
             fs::write(dir.path().join(format!("{id}.toml")), config).unwrap();
         }
-        RestoreTarget { dir, address: first }
+        Recording { dir, address: first }
     }
 
-    fn command(&self, line: &str) -> Command {
+    pub(crate) fn command(&self, line: &str) -> Command {
         let mut command = Command::new(TIDELOG_BIN);
         command.args(line.split(' ')).current_dir(&self.dir).env("TIDELOG_CLUSTER", &self.address);
         command
     }
 
     /// Starts both nodes, and waits until every partition has a leader.
-    fn serve(&self) -> [Process; 2] {
+    pub(crate) fn serve(&self) -> [Process; 2] {
         let mut nodes = NODES.map(|id| node::spawn(self.command(&format!("serve --config {id}.toml"))));
         nodes.iter_mut().for_each(|node| _ = node.wait_ready());
         // Some commands give up early while a partition elects its leader.
@@ -103,7 +112,7 @@ impl RestoreTarget {
     /// Starts both nodes with a Kafka gateway, and asserts that only the recorded passwords are accepted. `serve`
     /// starts no gateway, because that would expire the recorded offsets of consumer groups as the recording gets
     /// older.
-    fn assert_users_log_in(&self) {
+    pub(crate) fn assert_users_log_in(&self) {
         let mut nodes = NODES.map(|id| {
             let mut serve = self.command(&format!("serve --config {id}.toml"));
             serve.env("TIDELOG_KAFKA_LISTEN", free_address().to_string());
@@ -122,17 +131,17 @@ impl RestoreTarget {
     }
 
     /// Runs a command with JSON output. Its stdin has one record, `again`, for the commands that append.
-    fn run_json(&self, line: &str) -> ProgramOutput {
+    pub(crate) fn run_json(&self, line: &str) -> ProgramOutput {
         run(&mut self.command(&format!("{line} --output json")), b"again\n".to_vec())
     }
 
-    fn run_ok(&self, line: &str) {
+    pub(crate) fn run_ok(&self, line: &str) {
         let output = self.run_json(line);
         assert_eq!(output.code, 0, "{line}: {output:?}");
     }
 
     /// Runs a recorded command again, and asserts that its exit code and output match the recording.
-    fn assert_replays(&self, expected: &Value) {
+    pub(crate) fn assert_replays(&self, expected: &Value) {
         let output = self.run_json(expected["command"].as_str().unwrap());
         let matches_recording =
             expected["code"] == output.code && contains_expected(&output.json().into(), &expected["lines"]);
@@ -184,7 +193,7 @@ fn contains_expected(actual: &Value, expected: &Value) -> bool {
 
 #[test]
 fn backup_of_version_0_3_restores() {
-    let target = RestoreTarget::new(BACKUP);
+    let target = Recording::new(&[BACKUP]);
     target.run_ok("backup verify --from backup");
     let nodes = target.serve();
     target.run_ok("restore --from backup");
@@ -195,7 +204,7 @@ fn backup_of_version_0_3_restores() {
 
 #[test]
 fn state_machine_of_version_0_3_restores() {
-    let target = RestoreTarget::new(STATE_MACHINE_BACKUP);
+    let target = Recording::new(&[STATE_MACHINE_BACKUP]);
     let _nodes = target.serve_with_state_machines();
     target.run_ok("restore --from backup");
     // The first five lines are the snapshot, and the other two are the records after it.
@@ -243,7 +252,7 @@ fn state_machine_of_version_0_3_restores() {
 
 #[test]
 fn destination_of_version_0_3_is_only_read() {
-    let target = RestoreTarget::new(STATE_MACHINE_BACKUP);
+    let target = Recording::new(&[STATE_MACHINE_BACKUP]);
     let _nodes = target.serve();
     let destination = target.dir.path().join("backup");
     let files_before = read_files(&destination);
@@ -265,7 +274,7 @@ fn destination_of_version_0_3_is_only_read() {
 /// Version 0.3 could add its backups to a destination of version 0.1, whose manifests have format 1.
 #[test]
 fn backup_of_version_0_1_is_rejected_but_later_ones_restore() {
-    let target = RestoreTarget::new(STATE_MACHINE_BACKUP);
+    let target = Recording::new(&[STATE_MACHINE_BACKUP]);
     let manifest = target.dir.path().join("backup/backups/00000002.json");
     let format_1 = fs::read_to_string(&manifest).unwrap().replacen(r#"{"format":2,"#, r#"{"format":1,"#, 1);
     fs::write(manifest, format_1).unwrap();
