@@ -225,6 +225,7 @@ HEADER, ANSWER, RECORD = struct.Struct('<4sBBHIII5Q'), struct.Struct('<QB3xIQQ')
 REFUSED, CLIENT_HELLO, SERVER_HELLO, ANSWERS, RECORDS = 2, 16, 17, 48, 49
 DATA, CARRIED = 2, 12  # kinds of entries
 LEVELS = ['linearizable', 'local', 'stale', 'session', 'lease']
+APPENDED_WITH_RESULTS, RESULT_BYTES_MAX = 4, 32768
 CODES = {1: 'appended', 2: 'opened', 4: 'appended', 10: 'answer', 16: 'notleader', 17: 'busy', 18: 'fenced', 19: 'truncated', 20: 'unknown'}
 CODES |= {21: 'expired', 22: 'gap', 23: 'old', 24: 'toolarge', 25: 'crc', 26: 'nopart', 27: 'ahead', 28: 'unavailable', 29: 'invalid'}
 CODES |= {30: 'full', 31: 'full', 32: 'reused', 40: 'mismatch', 42: 'beyond', 43: 'diverged', 44: 'sealed', 45: 'deleted', 46: 'quota', 47: 'unfenced'}
@@ -249,16 +250,24 @@ async def read_frame(stream):
     return kind, fields, *[(await stream.readexactly(length + -length % 64))[:length] for length in (meta, payload)]
 
 
+def first_result(results):
+    """The result of an append's first record. It is empty if a reason takes the place of its length."""
+    length = int.from_bytes(results[:2], 'little')
+    return results[2 : 2 + length] if length <= RESULT_BYTES_MAX else b''
+
+
 def responses(meta):
     """Yields each response in a frame of the kind ANSWERS: its request id, the parsed response, and its bytes."""
     at = 0
     while at < len(meta):
         request, code, length, a, b = ANSWER.unpack_from(meta, at)
         raw = meta[at : at + ANSWER.size + length]
+        has_results = code == APPENDED_WITH_RESULTS
         code, extra = CODES.get(code, f'code {code}'), raw[ANSWER.size :]
         fields = {'truncated': dict(first=a + 1), 'beyond': dict(newest=b)}.get(code, {})
         if code == 'appended':
-            fields, extra = dict(ordinal=int.from_bytes(extra[:8], 'little') + 1, index=a, generation=b), extra[8:]
+            fields = dict(ordinal=int.from_bytes(extra[:8], 'little') + 1, index=a, generation=b)
+            extra = first_result(extra[8:]) if has_results else b''
         yield request, Response(code=code, extra=extra, **fields), padded(raw, 8)
         at += len(padded(raw, 8))
 
@@ -297,7 +306,8 @@ def records(data):
         at += 64 * bool(flags)
         payload, session, found = data[at : at + length], extension[:16], []
         if kind == CARRIED:
-            offset, batch_length = struct.unpack_from('<Q24xQ', extension)
+            offset, length_and_time = struct.unpack_from('<Q24xQ', extension)
+            batch_length = length_and_time % (1 << 22)
             session, found = b'', kafka_records(payload[:batch_length]) if batch_length else [(0, None, payload)]
         elif kind == DATA and framed == 2:
             found = kafka_records(payload)
