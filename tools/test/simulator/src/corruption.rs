@@ -128,12 +128,18 @@ pub(crate) struct FaultAtlas {
     files: CorruptFiles,
     /// The nodes that have to stand in for lost disks.
     spared_nodes: BTreeSet<u64>,
+    /// The node that may lose its states and its snapshots, and with them the effect of the entries that it removed.
+    state_loss_node: Option<u64>,
     /// The corrupt last batch of each WAL that has not been reopened since, as (LSN, number of times that the WAL was
     /// opened).
     corrupt_tails: BTreeMap<NodeShard, (u64, u64)>,
 }
 
 impl FaultAtlas {
+    pub(crate) fn new(state_loss_node: Option<u64>) -> FaultAtlas {
+        FaultAtlas { state_loss_node, ..FaultAtlas::default() }
+    }
+
     /// Corrupts one location on a disk, if the atlas finds a permitted one. Returns the names in reports of the kind
     /// and the target of the corruption.
     pub(crate) fn inject(
@@ -517,12 +523,13 @@ impl FaultAtlas {
                 .filter_map(|other| Some((other, other.1.log(partition).entry(index)?)))
                 .filter(|(_, copy)| copy.generation == entry.generation)
                 .collect();
-            // Seed 8000027: a peer without the state machine's state may remove its copy, and then has no snapshot to
-            // offer instead.
+            // Seeds 8000027 and 121488: a peer may remove its copy, and has no snapshot to offer instead if it has
+            // lost the state machine's state, or loses it later.
             let needs_state = checkers.has_state(shard.0, partition);
             let has_good_copy = copies.iter().any(|(other, copy)| {
                 copy.hash == entry.hash
                     && !copy.lost
+                    && Some(other.0.0) != self.state_loss_node
                     && !self.has_corrupt_copy(*other, key, copy)
                     && (!needs_state || checkers.has_state(other.0.0, partition))
             });

@@ -400,3 +400,27 @@ fn replica_that_lost_a_trimmed_record_keeps_the_later_records() {
         s.wait(read).expect("the follower has every retained record");
     });
 }
+
+/// Seed 121488: the only intact copy of some entries was on the node that then removed them and lost its snapshot.
+#[test]
+fn fault_atlas_does_not_rely_on_node_that_may_lose_its_state() {
+    for state_loss_node in [None, Some(3)] {
+        let configure = |profile: &mut Profile| {
+            profile.avoid_redundant_copies();
+            profile.state_machine_profile.state_loss_node = state_loss_node;
+        };
+        unfinished_scenario(configure, |s| {
+            append(s, P0, 60);
+            s.run_for(secs(1));
+            let Testbed { atlas, world, checkers, random, .. } = &mut *s.testbed.borrow_mut();
+            for node in [1, 2].repeat(60) {
+                atlas.inject(world, checkers, random, (node, 0));
+            }
+            let corrupt = atlas.unrepaired_entries(checkers);
+            let relies_on_node_3 = corrupt
+                .iter()
+                .any(|(node, partition, index)| *node == 1 && corrupt.contains(&(2, *partition, *index)));
+            assert_eq!(relies_on_node_3, state_loss_node.is_none(), "{corrupt:?}");
+        });
+    }
+}
