@@ -55,12 +55,14 @@ impl RetentionChecker {
         commits: &Commits,
     ) -> CheckResult {
         let previous = self.observed.entry((node, partition)).or_default();
+        let snapshot = replica.log().snapshot();
+        // A disaster recovery gives a replica a new identity, but no new snapshot. A fault may have hit the old one.
+        let has_new_snapshot = snapshot != previous.snapshot && snapshot.index > Index::ZERO;
         let added_at = replica.member().added_at;
         if previous.added_at != added_at {
             *previous = ObservedRetention { added_at, ..ObservedRetention::default() };
         }
         let watermarks = replica.watermarks();
-        let snapshot = replica.log().snapshot();
         let low_water = watermarks.low_water;
         let context = || format!("node {node} partition {partition}");
         ensure(2, low_water.0 >= previous.low_water, || {
@@ -117,7 +119,7 @@ impl RetentionChecker {
                 )
             })?;
         }
-        if snapshot > previous.snapshot {
+        if has_new_snapshot {
             verify_snapshot(world, node, partition, snapshot).or_else(|reason| {
                 violated(10, format!("{}: its snapshot of {snapshot:?}: {reason}", context()))
             })?;

@@ -967,3 +967,28 @@ fn orphan_partitions_become_normal_log_once_named() {
         });
     });
 }
+
+/// Seed 150867: a checker took the survivor's old snapshot for a new one, and blamed the node for an injected fault.
+#[test]
+fn survivor_with_corrupt_snapshot_recovers_its_partition() {
+    let configure =
+        |profile: &mut Profile| (profile.state_machines, profile.snapshot_interval) = (true, None);
+    scenario_with(configure, |s| {
+        let index = append_index(s);
+        wait_until_committed(s, &[1], P0, index.0);
+        s.run_for(secs(1));
+        s.wait(s.client().request(ClientRequest::snapshot(P0, Target::Node(NodeId(1))))).unwrap();
+        s.run_for(secs(1));
+        let observe = || s.replica(1, P0).map(|it| (it.log().snapshot(), it.member().added_at)).unwrap();
+        let (covered, old_identity) = observe();
+        let path = crate::checkers::snapshot_path(P0.0, covered);
+        assert!(s.world.flip_bit(1, &path, 20));
+        let corrupt_bytes = s.world.read_raw(1, &path);
+        [2, 3].into_iter().for_each(|node| s.kill(node));
+        apply(s, [2, 3]).unwrap();
+        let (snapshot, identity) = observe();
+        assert!(snapshot == covered && identity != old_identity, "{snapshot:?} {identity:?}");
+        assert!(s.world.read_raw(1, &path) == corrupt_bytes, "the scrubber has not replaced the file yet");
+        append_index(s);
+    });
+}
