@@ -135,7 +135,8 @@ impl<'a, 'c> EpochReplay<'a, 'c> {
             }
             (Classification::Unknown, _) | (_, None) => {
                 let reader = self.scanner.reader(disk, self.scanner.segment_index)?;
-                finding.read_error = reader.read_error(finding.offset, u64::MAX).cloned();
+                finding.read_error =
+                    reader.read_error(finding.offset, u64::MAX).cloned().or(evidence.later_read_error);
                 return Err(OpenError::Corrupt(Box::new(finding)));
             }
             // A batch that cannot be distinguished from a torn write is treated as corrupt: its entries keep their

@@ -16,6 +16,7 @@ use crate::error::{BatchDefect, Classification, OpenError};
 use crate::format::{BatchHeader, Footer, Span};
 use crate::scan::disk::BlockingDisk;
 use crate::scan::scanner::{RejectedBatch, Scanner, footer_of};
+use tidelog_io::IoError;
 use tidelog_types::Lsn;
 use tidelog_types::limits::{BATCH_BYTES_MAX, PAGE_BYTES};
 
@@ -37,6 +38,8 @@ pub(crate) struct Evidence {
     pub(crate) evidence_end: Lsn,
     /// Whether an unreadable page, here or at the start of a later segment, may hide a complete batch or its footer.
     pub(crate) may_hide_batch: bool,
+    /// The error of such a page, if it is in a later segment.
+    pub(crate) later_read_error: Option<IoError>,
     /// The ranges that contain data from this batch on, as (index of the segment in its epoch, start offset, end
     /// offset).
     pub(crate) written_ranges: Vec<(usize, u64, u64)>,
@@ -144,8 +147,11 @@ impl Scanner<'_> {
                         // was readable and that still has its footer.
                         Err(reason @ BatchDefect::Unreadable) if lsn == source.header.start() => {
                             let first_batch = RejectedBatch { lsn, reason, header: None };
-                            evidence.may_hide_batch |=
-                                self.may_hide_batch(disk, segment_index, &first_batch)?;
+                            if self.may_hide_batch(disk, segment_index, &first_batch)? {
+                                let reader = self.reader(disk, segment_index)?;
+                                evidence.later_read_error = reader.read_error(offset, u64::MAX).cloned();
+                                evidence.may_hide_batch = true;
+                            }
                         }
                         Err(_) => {}
                     }

@@ -371,6 +371,19 @@ fn unreadable_unused_pages_do_not_prevent_recovery() {
     }
 }
 
+/// Regression test (simulator seed 151743): the error advised replacing the node, and did not mention the failed reads,
+/// which were temporary.
+#[test]
+fn read_error_in_next_segment_is_named_if_it_prevents_recovery() {
+    let mut harness = closed_wal(6);
+    let (file, ..) = batches(&mut harness).last().unwrap().clone();
+    let next_segment = segments(&harness).into_iter().find(|name| *name > file).unwrap();
+    assert!(harness.world.make_unreadable(NODE, &next_segment, BATCHES_START, 2 * 4096));
+    let Err(error) = harness.open() else { panic!("the two pages may hide a batch") };
+    let message = error.to_string();
+    assert!(message.contains(&format!("if this error is temporary: read {next_segment}")), "{message}");
+}
+
 /// Only the following batch shows that the WAL had rolled to another segment.
 #[test]
 fn missing_first_batch_of_segment_is_repaired() {
