@@ -1,34 +1,33 @@
-//! A node embedded in an application. It runs the gateway, which serves Kafka clients, and a state machine for the log
-//! named `digest`.
+//! A node embedded in an application. It runs the gateway, which serves Kafka clients, the archive of tiered storage,
+//! and a typed state machine for the log named `digest`.
 //!
 //! Run it as `embedded_broker NODE.toml [SEED...]`. With the addresses of seeds, this node joins their cluster. The
 //! chaos test scenario named `together` (see `tools/test/chaos`) runs five of these nodes.
 
-use std::io::{self, Read};
+use serde::{Deserialize, Serialize};
 use tidelog::config::Config;
-use tidelog::state_machine::{self, Applied, Entry, Results, Snapshot, StateMachine};
+use tidelog::typed::{InMemory, Postcard, Schema};
 
-/// A state machine that maintains a running checksum over all records. It responds to any query with that checksum.
+/// A state machine that maintains a running checksum over all commands. It responds to a query with that checksum.
+#[derive(Clone, Default, Serialize, Deserialize)]
 struct Digest([u8; 4]);
 
-impl StateMachine for Digest {
-    fn apply(&mut self, batch: &[Entry<'_>], _: &mut Results) -> state_machine::Result<()> {
-        for record in batch.iter().flat_map(Entry::records) {
-            self.0 = tidelog_types::checksum(&[&self.0, record].concat()).to_le_bytes();
-        }
-        Ok(())
+impl Schema for Digest {
+    const NAME: &str = "digest";
+    type Command = String;
+    type Reply = ();
+    type Query = ();
+    type Answer = [u8; 4];
+    type Codec = Postcard;
+}
+
+impl InMemory for Digest {
+    fn apply(&mut self, command: String) {
+        self.0 = tidelog_types::checksum(&[&self.0, command.as_bytes()].concat()).to_le_bytes();
     }
 
-    fn snapshot(&mut self) -> state_machine::Result<Snapshot> {
-        Ok(Box::new(io::Cursor::new(self.0)))
-    }
-
-    fn install(&mut self, _: Applied, snapshot: &mut dyn Read) -> state_machine::Result<()> {
-        Ok(snapshot.read_exact(&mut self.0)?)
-    }
-
-    fn query(&self, _: &[u8]) -> state_machine::Result<Vec<u8>> {
-        Ok(self.0.into())
+    fn query(&self, (): ()) -> [u8; 4] {
+        self.0
     }
 }
 
@@ -38,12 +37,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut config = Config::load(arguments.next().ok_or("usage: embedded_broker NODE.toml [SEED...]")?)?;
     config.seeds = arguments.map(|seed| seed.parse()).collect::<Result<_, _>>()?;
     config.joins = !config.seeds.is_empty();
-    let engine = tidelog::open_with(
-        config,
-        // Only the partitions of the log `digest` get a state machine.
-        tidelog::machines(|partition| (partition.log.as_str() == "digest").then_some(Digest([0; 4]))),
-    )
-    .wait()?;
+    // Only the partitions of the log `digest` get a state machine.
+    let machines = tidelog::machines(|partition| (partition.log.as_str() == "digest").then(Digest::default));
+    let engine = tidelog_archive::attach(tidelog::open_with(config, machines)).wait()?;
     engine.wait_serving(|reason| tracing::info!("{reason}")).wait()?;
     println!(
         r#"{{"event":"ready","kafka":"{}"}}"#,

@@ -80,8 +80,8 @@ class Clients:
     def record_event(self, event, **facts):
         self.ledger.record_event(now(), event, **facts)
 
-    def payload(self, size=None):
-        payload = b'%d ' % next(self.numbers) + b'x' * (size or random.choice(self.sizes))
+    def payload(self, size=None, encode=bytes):
+        payload = encode(b'%d ' % next(self.numbers) + b'x' * (size or random.choice(self.sizes)))
         self.record_event('sent', payload=payload)
         return payload
 
@@ -136,13 +136,13 @@ class Clients:
             await self.append(p)
             await self.pause()
 
-    async def session(self, p, stopped=None):
+    async def session(self, p, stopped=None, encode=bytes):
         """Appends in a session, and retries each batch of up to three records until it is acknowledged. Ends between batches once `stopped` is set."""
         request = tidelog.open_session(p, next(self.numbers))
         while (opened := await self.call_leader(p, request)).code != 'opened':
             await self.pause(0.5)
         for sequence in itertools.takewhile(lambda _: not (stopped and stopped.is_set()), itertools.count(1)):
-            batch = [self.payload() for _ in range(random.randint(1, 3))]
+            batch = [self.payload(encode=encode) for _ in range(random.randint(1, 3))]
             while (response := await self.call_leader(p, tidelog.append(p, batch, opened.extra, sequence))).code != 'appended':
                 await self.pause(0.5)
             for nth, payload in enumerate(batch):

@@ -19,6 +19,7 @@ from ledger import Ledger
 from rig import CLIENTS, PORT, SlowCachedDisk, host, info, require, run_checked, until
 from shaping import Shaper, both_ways
 from tidelog import now
+from tiering import expect_alarm, expect_no_alarm
 from workload import (
     NODE,
     PASSWORD,
@@ -28,25 +29,31 @@ from workload import (
     Audit,
     CompactedTopic,
     KafkaClients,
+    encode_command,
     gateway_with_sasl,
     password_login,
     voters,
 )
 
-SHARDS, RETENTION = (1, 2, 1, 2, 1), 240
+SHARDS, RETENTION, LOCAL_RETENTION = (1, 2, 1, 2, 1), 240, 45
 SETTINGS = {'wal.budget': '64MiB', 'wal.segment_size': '16MiB', 'wal.cache': '8MiB', 'kafka.memory': '32MiB',
             'retention.age': f'{RETENTION}s', 'replication.leader_first': 'on'}
 HOOKS = {'snapshot.interval': '20s'}
 GRAY_FAULTS = 'shaped links', 'slow disk', 'hung disk'
-FAULTS = *GRAY_FAULTS, 'kill', 'cut', 'power cut of one', 'lost drive', 'power cut of all'
+FAULTS = *GRAY_FAULTS, 'kill', 'cut', 'power cut of one', 'lost drive', 'lost bucket', 'power cut of all'
 # The counts that show that each feature was in use. A run may take `OVERTIME_SECONDS_MAX` longer until none of them, and no fault, is missing.
 FEATURES = ('trim done', 'backup done', 'prune done', 'sorted segment seen', 'hostile client denied', 'record removed by compaction', 'truncation advanced',
-            'login accepted', 'login rejected')
+            'login accepted', 'login rejected', 'archived records audited')
 OVERTIME_SECONDS_MAX = 900
 # This is far more than the kernel itself sends on a new device.
 SHAPED_PACKETS_MIN = 500
 # A restart would hide a leak, so only a power loss of all nodes stops this node, and only in the first third of a long run.
 SURVIVOR, LONG_RUN_SECONDS = 1, 1800
+
+
+async def use_bucket(rig, name):
+    os.mkdir(bucket := f'{rig.root}/{name}')
+    await run_json(rig, 'cluster', 'set', archive=bucket)
 
 
 async def hostile_client(rig, own_partition):
@@ -146,8 +153,9 @@ class Soak:
     def start_load(self, *others):
         native, kafka = self.native, self.kafka
         native.start(*[work(p) for p in self.rig.partitions for work in (native.writer, native.session, native.reader)])
-        native.start(native.keys(), native.leases(), kafka.produce(), kafka.consume(), self.accounts.produce(), self.maintain(), *others)
-        self.digest_writer = self.rig.spawn(native.session(self.digest, self.stopped))
+        native.start(native.keys(), native.leases(), kafka.produce(), self.accounts.produce(), self.maintain(), *others)
+        native.start(*[group.consume() for group in kafka.groups])
+        self.digest_writer = self.rig.spawn(native.session(self.digest, self.stopped, encode_command))
 
     async def stop_load(self):
         # The ledger needs the outcome of the last batch, because the log may be truncated before anybody has read that batch.
@@ -211,6 +219,8 @@ class Soak:
 
         if kind == 'lost drive':
             await self.lose_drive(node)
+        elif kind == 'lost bucket':
+            await self.lose_bucket()
         elif kind == 'cut':
             dropped = rig.network.dropped()
             with rig.network.cut([(node.id, other) for other in others if other != SURVIVOR]):
@@ -238,6 +248,16 @@ class Soak:
         node.start()
         await run_checked(*self.commands.line('node', 'replace', str(node.id), timeout='60s'), retry_seconds=TIMEOUT_SECONDS)
 
+    async def lose_bucket(self):
+        """The bucket's directory is replaced by an empty one, as if it were no longer mounted."""
+        os.rename(bucket := f'{self.rig.root}/bucket', f'{bucket}.unmounted')
+        os.mkdir(bucket)
+        await expect_alarm(self.rig, 'has no identity file')
+        await self.wait_for_appends('appends without the bucket')
+        shutil.rmtree(bucket)
+        os.rename(f'{bucket}.unmounted', bucket)
+        await expect_no_alarm(self.rig)
+
     async def check_wrong_password(self):
         errors, login = [], password_login(self.rig, 'SCRAM-SHA-512', f'not {PASSWORD}')
         producer = self.kafka.library.Producer(login | {'log_level': 0, 'error_cb': lambda error: errors.append(error.name())})
@@ -252,10 +272,12 @@ class Soak:
     async def check(self):
         """All clients must make progress, and every replica must agree with the ledgers."""
         counts, produced = self.rig.counts, +self.kafka.acked
-        await self.kafka.check_group(+self.kafka.committed)
+        await self.kafka.check_groups(self.kafka.committed())
         await self.wait_for_appends('appends to all partitions')
-        await until('the consumer group to catch up', lambda: self.kafka.committed >= produced, TIMEOUT_SECONDS)
+        await until('the consumer groups to catch up', lambda: all(it.committed >= produced for it in self.kafka.groups), TIMEOUT_SECONDS)
+        events = await until('a leader', lambda: self.commands.describe('events'), TIMEOUT_SECONDS)
         await self.audit.check(self.audit.ends())
+        counts['archived records audited'] += events['local_start'] > events['start']
         counts['record removed by compaction'] = await self.accounts.check()
         await self.check_wrong_password()
         # The first truncation precedes the faults, so it does not count.
@@ -264,7 +286,7 @@ class Soak:
 
     async def check_restore(self):
         """Restores a last backup into a new cluster, which takes the place of the current one."""
-        rig, min_ends, committed = self.rig, self.audit.ends(), +self.kafka.committed
+        rig, min_ends, committed = self.rig, self.audit.ends(), self.kafka.committed()
         await run_json(rig, 'backup', 'create', to=self.destination, timeout='60s')
         # Starting a cluster deletes the logs of the previous one, which the rig would search only at the end.
         require(not (panics := [line for line in rig.lines() if tidelog.PANICKED in line]), 'a process has panicked', *panics)
@@ -272,11 +294,12 @@ class Soak:
             shutil.copy(node.log, f'{node.log}.before-restore')
         backed_up, rig.network = now(), None
         await rig.start(1, (2, 1, 1), SETTINGS, environment=rig.environment, hooks=HOOKS)
+        await use_bucket(rig, 'bucket-of-restore')
         await run_json(rig, 'restore', timeout='60s', **{'from': self.destination})
         restored = await until('a leader', lambda: self.commands.describe('digest'))
         require(restored['start'] > 0, 'the restored state does not depend on a snapshot', restored)
         await self.audit.check(min_ends, backed_up)
-        await self.kafka.check_group(committed)
+        await self.kafka.check_groups(committed)
         require(await self.accounts.check(), 'the restored topic is not compacted')
         rig.counts['restore'] += 1
 
@@ -288,10 +311,11 @@ def next_fault(rig, seconds, age):
 
 
 async def together(rig, seconds=300, plot=''):
-    """All features on five small disks with TLS, during kills, cuts, power losses, lost drives, shaped links, and slow and hung disks.
+    """All features on five small disks with TLS, during kills, cuts, power losses, lost drives, a lost bucket, shaped links, and slow and hung disks.
 
-    The load has native clients, Kafka clients with SCRAM logins, a hostile client, a compacted topic, a state machine whose log is truncated after
-    its snapshots, trims, retention, segment rewrites and backups. The ledgers validate every replica after each fault, and a restore at the end.
+    The load has native clients, Kafka clients with SCRAM logins and both group protocols, a hostile client, a tiered topic, a compacted topic, a typed
+    state machine whose log is truncated after its snapshots, trims, retention, segment rewrites and backups.
+    The ledgers validate every replica after each fault, and a restore at the end.
     The run continues after `seconds` until each fault and feature has occurred. From 30 minutes on, memory, descriptors and disk use must
     level off. `plot` names an SVG or PNG file for them, and memory.jsonl in the work folder has the details of the memory. Needs root."""
     for id in range(1, len(SHARDS) + 1):
@@ -301,14 +325,16 @@ async def together(rig, seconds=300, plot=''):
     cli = functools.partial(run_json, rig, timeout='60s')
     await rig.start(3, SHARDS, SETTINGS, SlowCachedDisk, cuts=True, environment=gateway_with_sasl('sasl_ssl'), hooks=HOOKS)
     await run_json(rig, 'cluster', 'set', rereplicate_after='15s')
-    await cli('log', 'create', 'events', partitions=4, retention_age=f'{RETENTION}s')
+    await use_bucket(rig, 'bucket')
+    tiering = '--config=remote.storage.enable=true', f'--config=local.retention.ms={LOCAL_RETENTION * 1000}'
+    await cli('log', 'create', 'events', *tiering, partitions=4, retention_age=f'{RETENTION}s')
     await cli('log', 'create', 'digest', '--until-snapshotted')
     await cli('log', 'create', 'hostile')
     await run_json(rig, 'user', 'set', USER, input=f'{PASSWORD}\n'.encode())
     await run_json(rig, 'acl', 'grant', 'hostile', 'read,append', log='hostile')
     await run_json(rig, 'acl', 'grant', USER, 'read,append', log='events')
     await run_json(rig, 'acl', 'grant', USER, 'read', log=accounts.NAME)
-    for group in 'readers', 'unused':
+    for group in 'readers-classic', 'readers-consumer', 'unused':
         await run_json(rig, 'acl', 'grant', USER, 'write', resources=group)
     await accounts.create()
     digest, hostile = [(await until('a leader', lambda: rig.commands.describe(log)))['id'] for log in ('digest', 'hostile')]
@@ -316,7 +342,7 @@ async def together(rig, seconds=300, plot=''):
     soak.start_load(hostile_client(rig, hostile), usage.watch(), usage.record_memory())
     # From here on, a node that restarts or gets a replica needs a snapshot to rebuild the state.
     await until('the first truncation', soak.is_truncated, TIMEOUT_SECONDS)
-    await until('the consumer group to commit', soak.kafka.committed.total, TIMEOUT_SECONDS)
+    await until('the consumer groups to commit', lambda: all(soak.kafka.committed().values()), TIMEOUT_SECONDS)
     await soak.check()
 
     def missing():

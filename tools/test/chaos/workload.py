@@ -6,6 +6,7 @@ A `CompactedTopic` adds a fourth."""
 import asyncio
 import collections
 import contextlib
+import functools
 import itertools
 import os
 import random
@@ -63,14 +64,62 @@ def unpad_record(value):
     return name
 
 
+def fnv1a(name):
+    return functools.reduce(lambda hash, byte: (hash ^ byte) * 0x01000193 & 0xFFFFFFFF, name, 0x811C9DC5).to_bytes(4, 'little')
+
+
+# The schema tag of the typed state machine, as docs/internals/formats/typed.md defines it.
+DIGEST_TAG = b'\xf7' + fnv1a(b'digest')[:3] + fnv1a(b'postcard')[:2] + (1).to_bytes(2, 'little')
+
+
+def encode_command(text):
+    return DIGEST_TAG + tidelog.encode(text)
+
+
+def decode_command(record):
+    """The length of the text takes one or two bytes."""
+    value = record.removeprefix(DIGEST_TAG)
+    return value[1 if value[0] < 128 else 2 :]
+
+
+class Group:
+    """A consumer group with one member, which reads the topic of `clients`. The group is named after its protocol."""
+
+    def __init__(self, clients, protocol):
+        self.clients, self.protocol, self.name = clients, protocol, f'readers-{protocol}'
+        self.consumed, self.committed = collections.Counter(), collections.Counter()
+
+    async def consume(self):
+        def committed(error, partitions):
+            self.committed |= collections.Counter({it.partition: it.offset for it in partitions if not error and not it.error})
+
+        settings = {'group.id': self.name, 'group.protocol': self.protocol, 'auto.offset.reset': 'earliest', 'on_commit': committed}
+        consumer = self.clients.library.Consumer(self.clients.settings | settings)
+        consumer.subscribe(['events'])
+        try:
+            while not await asyncio.sleep(0.2):
+                for record in (it for it in consumer.consume(1000, 0) if not it.error()):
+                    p, offset = record.partition(), record.offset()
+                    require(offset <= self.consumed[p], 'the consumer has skipped records', self.name, p, offset, self.consumed[p])
+                    self.clients.ledger.entry(p, offset + 1, (0, unpad_record(record.value())))
+                    self.consumed[p] = max(self.consumed[p], offset + 1)
+        finally:
+            consumer.close()
+
+    async def check_offsets(self, min_ends):
+        (group,) = await run_json(self.clients.rig, 'group', 'describe', self.name, timeout='60s')
+        stored = collections.Counter({it['partition']: it['offset'] or 0 for it in group['partitions']})
+        require(stored >= min_ends, 'a committed offset has gone back', self.name, stored, min_ends)
+
+
 class KafkaClients:
-    """A librdkafka producer and consumer. Their ledger does not track generations. By default, they log in with a certificate."""
+    """A librdkafka producer, and a group for each group protocol. Their ledger does not track generations. By default, they log in with a certificate."""
 
     def __init__(self, rig, retention, login=None):
         import confluent_kafka
 
         self.rig, self.ledger, self.library = rig, Ledger(retention), confluent_kafka
-        self.acked, self.consumed, self.committed = (collections.Counter() for _ in range(3))
+        self.acked, self.groups = collections.Counter(), [Group(self, protocol) for protocol in ('classic', 'consumer')]
         self.settings = {'log_level': 0, 'reconnect.backoff.max.ms': 1000, **(login or certificate_login(rig))}
 
     def delivered(self, error, record):
@@ -88,26 +137,13 @@ class KafkaClients:
                 self.producer.poll(0)
                 await asyncio.sleep(0.2)
 
-    async def consume(self):
-        def committed(error, partitions):
-            self.committed |= collections.Counter({it.partition: it.offset for it in partitions if not error and not it.error})
+    def committed(self):
+        """The offsets that each group has committed so far."""
+        return {group: +group.committed for group in self.groups}
 
-        consumer = self.library.Consumer(self.settings | {'group.id': 'readers', 'auto.offset.reset': 'earliest', 'on_commit': committed})
-        consumer.subscribe(['events'])
-        try:
-            while not await asyncio.sleep(0.2):
-                for record in (it for it in consumer.consume(1000, 0) if not it.error()):
-                    p, offset = record.partition(), record.offset()
-                    require(offset <= self.consumed[p], 'the consumer has skipped records', p, offset, self.consumed[p])
-                    self.ledger.entry(p, offset + 1, (0, unpad_record(record.value())))
-                    self.consumed[p] = max(self.consumed[p], offset + 1)
-        finally:
-            consumer.close()
-
-    async def check_group(self, min_ends):
-        (group,) = await run_json(self.rig, 'group', 'describe', 'readers', timeout='60s')
-        stored = collections.Counter({it['partition']: it['offset'] or 0 for it in group['partitions']})
-        require(stored >= min_ends, 'a committed offset has gone back', stored, min_ends)
+    async def check_groups(self, committed):
+        for group, min_ends in committed.items():
+            await group.check_offsets(min_ends)
 
 
 class CompactedTopic:
@@ -259,7 +295,7 @@ class Audit:
                 return response.newest >= min_end
 
     async def has_state(self, address, id, min_end):
-        response = await self.native.call(address, (45, id, 0, 0, crc(b'?'), tidelog.wait_options() + b'?'))
+        response = await self.native.call(address, (45, id, 0, 0, crc(DIGEST_TAG), tidelog.wait_options() + DIGEST_TAG))
         while entry := self.native.ledger.logs[self.digest].get(len(self.digests)):
-            self.digests.append(crc(self.digests[-1] + entry[1]).to_bytes(4, 'little'))
+            self.digests.append(crc(self.digests[-1] + decode_command(entry[1])).to_bytes(4, 'little'))
         return response.code == 'answer' and response.extra in self.digests[min_end:]
