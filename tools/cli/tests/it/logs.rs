@@ -4,7 +4,7 @@
 //! failed operation, and 2 for invalid usage.
 
 use crate::clock::wait_for;
-use crate::cluster::{Cluster, ClusterSpec};
+use crate::cluster::{Cluster, ClusterSpec, STABLE_LEADER_CONFIG, STABLE_LEADER_HOOKS};
 use crate::command::{BackgroundCommand, ProgramOutput, TIDELOG_BIN, run, tidelog};
 use serde_json::{Value, json};
 use std::ffi::OsStr;
@@ -341,7 +341,12 @@ fn admin_commands_accept_partition_by_log_name() {
 /// replicas.
 #[test]
 fn retention_config_of_one_node_removes_no_records() {
-    let mut cluster = Cluster::start(&ClusterSpec::default());
+    // A leadership transfer must finish within an election timeout, also on a busy host.
+    let mut cluster = Cluster::start(&ClusterSpec {
+        extra_config: STABLE_LEADER_CONFIG,
+        test_hooks: STABLE_LEADER_HOOKS,
+        ..ClusterSpec::default()
+    });
     cluster.append_acked(&"kept\n".repeat(100), &[]);
     cluster.take(3).kill();
     cluster.paths(3).edit_config("[wal]", "[retention]\nage = \"1s\"\n[wal]");
