@@ -14,9 +14,9 @@ defaults:
 
 jobs:
   build:
-    # The program needs a C library that is as new as this system's, and so does the base of the image.
+    # The Debian package needs a C library that is as new as this system's, and so does the base of the image.
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    timeout-minutes: 120
     steps:
       - uses: actions/checkout@v7
         with:
@@ -30,8 +30,9 @@ jobs:
             exit 1
           fi
 
-      - name: Install Rust
+      - name: Install Rust and musl
         run: |
+          sudo apt-get update && sudo apt-get install -y musl-tools
           rustup toolchain install 1.100 --profile minimal --no-self-update
           rustup default 1.100
 
