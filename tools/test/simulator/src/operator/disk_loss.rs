@@ -84,7 +84,12 @@ impl DiskLoss {
         if self.random.coin() {
             self.lose_replacement(console, &lost).await;
         }
-        Admission::new(lost).run(console).await;
+        Admission::new(lost.clone()).run(console).await;
+        // Seed 152711: a membership change may have made a lost learner a voter. If that has cost the partition its
+        // quorum, the core never learns of the new voter, so the replacement has not waited for this partition.
+        if console.with_testbed(|testbed| testbed.profile.membership_changes).await {
+            QuorumRecovery::new(lost, Records::Survive).run(console).await;
+        }
         console.with_testbed(|testbed| testbed.atlas.spare(Nodes::new())).await;
     }
 

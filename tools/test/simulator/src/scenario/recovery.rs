@@ -562,6 +562,41 @@ fn survivor_without_replica_of_core_stays_in_cluster() {
     }
 }
 
+/// Seed 152711: a learner becomes one of two voters just after it has lost its disk. The core has not heard of that
+/// replica, so the replacement of its node succeeds, and the simulated operator overlooked the lost quorum.
+#[test]
+fn partition_that_promoted_lost_learner_recovers_after_replacement() {
+    scenario_with(with_nodes(6), |s| {
+        let index = commit_record_on_three_nodes(s);
+        let core_voters = voters(s, CORE);
+        let learner = (1..=6).find(|node| !core_voters.contains(node)).expect("the core has five voters");
+        let old_voters = [core_voters[0], core_voters[1]];
+        reconfigure(s, &old_voters, &[]);
+        wait_for_partition_maps(s);
+
+        core_voters[2..].iter().for_each(|node| s.kill(*node));
+        s.run_for(secs(3));
+        reconfigure(s, &old_voters, &[learner]);
+        wait_until_committed(s, &[learner], P0, index.0);
+        s.run_for(ms(200));
+        let leader = s.leader(P0);
+        let client = s.client_of(&[leader]);
+        let new_voters = vec![NodeId(leader.min(learner)), NodeId(leader.max(learner))];
+        let promotion = ClientRequest::change_members(P0, s.configuration(P0), new_voters, Vec::new());
+        s.wipe(learner);
+        s.wait(client.request(promotion.forced())).expect_err("the joint configuration has no quorum");
+
+        // The restart discards the report of the learner, which is waiting for the core.
+        old_voters.into_iter().for_each(|node| s.kill(node));
+        (1..=6).for_each(|node| s.start(node));
+        let admin = Admin::new(s.client().handle);
+        s.wait(admin.replace(NodeId(learner), s.address(learner).into())).unwrap();
+        assert_eq!(first_partition_plan(s).outcome, RecoveryOutlook::Recoverable);
+        apply(s, []).unwrap();
+        assert!(append_index(s) > index);
+    });
+}
+
 /// The removed node may or may not have received the notice that makes it drop its replica of the core.
 #[test]
 fn recovery_does_not_add_removed_node_that_still_runs() {
