@@ -241,7 +241,6 @@ impl Operation {
             }
             // `Authority::Admin` also overrides the cursors that retain records for backups.
             Operation::Trim { by: Authority::Admin, .. }
-            | Operation::Seal { by: Authority::Admin }
             | Operation::SetCursor { by: Authority::Admin, .. }
             | Operation::DeleteCursor { by: Authority::Admin, .. } => {
                 (("override a backup's hold", Admin, Always), cost.urgent())
@@ -255,6 +254,7 @@ impl Operation {
                 (("trim by force", OwnLog, Always), cost.urgent())
             }
             Operation::Trim { .. } => (("trim", OwnLog, Always), cost.urgent()),
+            Operation::Seal { by: Authority::Admin } => (("seal by force", Admin, Always), cost.urgent()),
             Operation::Seal { by: Authority::Force } => (("seal by force", OwnLog, Always), cost),
             Operation::Seal { .. } => (("seal", OwnLog, Always), cost),
             Operation::AcquireWriter { .. } => (("acquire the writer", OwnLog, Always), Cost::call(200)),

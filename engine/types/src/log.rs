@@ -172,9 +172,15 @@ const RADIX: u64 = DIGITS.len() as u64;
 
 /// A valid [`CursorName`] packed into four 64-bit words of ten characters each, which leaves room for a fencing token
 /// in an entry's header extension.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(from = "CursorName", into = "CursorName")]
 pub struct PackedName([u64; 4]);
+
+impl fmt::Debug for PackedName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.unpack().fmt(f)
+    }
+}
 
 impl From<CursorName> for PackedName {
     fn from(name: CursorName) -> PackedName {
@@ -351,6 +357,11 @@ mod tests {
             assert_eq!(
                 (cursor.as_str(), PackedName::from_words(cursor.pack().to_words()).map(PackedName::unpack)),
                 (name, Some(cursor))
+            );
+            assert_eq!(
+                format!("{:?}", cursor.pack()),
+                format!("{cursor:?}"),
+                "the audit log shows this form"
             );
         }
         // Invalid words: an empty name, a name with padding in the middle, the name "-", and a word with an 11th digit.
