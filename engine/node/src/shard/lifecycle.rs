@@ -63,6 +63,11 @@ impl Shard {
                 );
                 Err(Error::recovery(RecoveryReason::from(&error), reason))
             }
+            Err(OpenError::Corrupt(finding)) if finding.read_error.is_some() => {
+                let reason =
+                    format!("{finding}. Start the node again, and replace it only if the error persists");
+                Err(Error::recovery(RecoveryReason::Corrupt, reason))
+            }
             Err(error) if RecoveryReason::from(&error) == RecoveryReason::Corrupt => {
                 let reason = format!(
                     "{error}. The node may have lost a vote or an acknowledged entry, so it will not start. Move its \
