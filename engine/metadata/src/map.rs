@@ -331,61 +331,8 @@ impl PartitionMap {
                 apply_each(reports, |(partition, members)| self.report_members(partition, members))
             }
             Command::SeedPartitionIds(random) => self.ids.seed(random),
-            Command::CreateLog { .. }
-            | Command::CreateTopic { .. }
-            | Command::AlterLog { .. }
-            | Command::GrowLog { .. }
-                if self.ids.needs_random_start(0) =>
-            {
-                return Err(Outcome::NotYet("the leader of the consistent core has not yet chosen the id range for this recovery epoch".into()));
-            }
             Command::Plan(plans) => apply_each(plans, |planned| self.start_change(planned)),
             Command::Bootstrap { log, spec, nodes } => self.create_first_log(log, spec, &nodes),
-            Command::CreateLog { .. } | Command::CreateTopic { .. } if !self.is_bootstrapped() => {
-                return Err(Outcome::NotYet("the cluster is still being bootstrapped".into()));
-            }
-            Command::CreateLog { name, .. } if name == tidelog_types::LogName::GROUPS => {
-                let reason =
-                    format!("the name {name} is reserved: the first consumer group creates that log");
-                return Ok(self.log_outcome(Err(crate::catalog::LogRejection::BadName(reason))));
-            }
-            Command::CreateLog { log, name, spec, placement_nodes } => {
-                let created = self.create_log(log, author, name, spec, &placement_nodes, BTreeMap::new());
-                return Ok(self.log_outcome(created));
-            }
-            Command::AlterTopic { log, expected, settings, properties } => {
-                let altered = self.alter_topic(log, expected, settings, properties);
-                return Ok(self.log_outcome(altered));
-            }
-            Command::CreateTopic { log, name, spec, placement_nodes, properties } => {
-                let created = self.create_log(log, author, name, spec, &placement_nodes, properties);
-                return Ok(self.log_outcome(created));
-            }
-            Command::AlterLog { log, spec, .. } | Command::GrowLog { log, spec, force: false, .. }
-                if let Some(rejection) = self.stranded_state_rejection(log, spec) =>
-            {
-                return Ok(Outcome::LogRejected(rejection));
-            }
-            Command::AlterLog { log, expected, spec, placement_nodes } => {
-                let altered = self.alter_log(log, author, expected, spec, &placement_nodes, BTreeMap::new());
-                return Ok(self.log_outcome(altered));
-            }
-            Command::GrowLog { log, expected, spec, placement_nodes, cursors, .. } => {
-                let altered = self.alter_log(log, author, expected, spec, &placement_nodes, cursors);
-                return Ok(self.log_outcome(altered));
-            }
-            Command::DeleteLog { log, force } => {
-                let deleted = self.delete_log(log, force);
-                return Ok(self.log_outcome(deleted));
-            }
-            Command::SealLog { log } => {
-                let sealed = self.seal_log(log);
-                return Ok(self.log_outcome(sealed));
-            }
-            Command::NameOrphans { log, name, first, orphans } => {
-                let named = self.name_orphans(log, name, first, &orphans);
-                return Ok(self.log_outcome(named));
-            }
             Command::ReportCommittedState(reports) => apply_each(reports, |(partition, committed)| {
                 self.report_committed_state(partition, committed)
             }),
@@ -468,12 +415,62 @@ impl PartitionMap {
             Command::Move { partition, from, to } => self.move_replica(partition, from, to)?,
             Command::Freeze(frozen) => std::mem::replace(&mut self.frozen, frozen) != frozen,
             Command::ReportDisk { node, report } => self.report_disk(node, report),
-            _ => false, // not a command for the map
+            other => return Ok(self.apply_to_logs(author, other)),
         };
         if changed {
             self.version += 1;
         }
         Ok(Outcome::Done { version: self.version })
+    }
+
+    /// Applies a command that creates, alters or deletes a log. Any other command changes nothing.
+    fn apply_to_logs(&mut self, author: PrincipalId, command: Command) -> Outcome {
+        let result = match command {
+            Command::CreateLog { .. }
+            | Command::CreateTopic { .. }
+            | Command::AlterLog { .. }
+            | Command::GrowLog { .. }
+                if self.ids.needs_random_start(0) =>
+            {
+                let reason = "the leader of the consistent core has not yet chosen the id range for this recovery epoch";
+                return Outcome::NotYet(reason.into());
+            }
+            Command::CreateLog { .. } | Command::CreateTopic { .. } if !self.is_bootstrapped() => {
+                return Outcome::NotYet("the cluster is still being bootstrapped".into());
+            }
+            Command::CreateLog { name, .. } if name == tidelog_types::LogName::GROUPS => {
+                let reason =
+                    format!("the name {name} is reserved: the first consumer group creates that log");
+                Err(crate::catalog::LogRejection::BadName(reason))
+            }
+            Command::CreateLog { log, name, spec, placement_nodes } => {
+                self.create_log(log, author, name, spec, &placement_nodes, BTreeMap::new())
+            }
+            Command::AlterTopic { log, expected, settings, properties } => {
+                self.alter_topic(log, expected, settings, properties)
+            }
+            Command::CreateTopic { log, name, spec, placement_nodes, properties } => {
+                self.create_log(log, author, name, spec, &placement_nodes, properties)
+            }
+            Command::AlterLog { log, spec, .. } | Command::GrowLog { log, spec, force: false, .. }
+                if let Some(rejection) = self.stranded_state_rejection(log, spec) =>
+            {
+                return Outcome::LogRejected(rejection);
+            }
+            Command::AlterLog { log, expected, spec, placement_nodes } => {
+                self.alter_log(log, author, expected, spec, &placement_nodes, BTreeMap::new())
+            }
+            Command::GrowLog { log, expected, spec, placement_nodes, cursors, .. } => {
+                self.alter_log(log, author, expected, spec, &placement_nodes, cursors)
+            }
+            Command::DeleteLog { log, force } => self.delete_log(log, force),
+            Command::SealLog { log } => self.seal_log(log),
+            Command::NameOrphans { log, name, first, orphans } => {
+                self.name_orphans(log, name, first, &orphans)
+            }
+            _ => return Outcome::Done { version: self.version },
+        };
+        self.log_outcome(result)
     }
 
     /// The bucket for archived records, if the cluster has one.

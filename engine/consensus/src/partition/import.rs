@@ -31,6 +31,11 @@ const RECOVERY_EPOCH_STEP_MAX: u64 = 12;
 
 const NOT_RESTORING: Rejection = Rejection::Import("the log is not being restored");
 
+/// Rejects an import for `reason` unless `condition` holds.
+fn require(condition: bool, reason: &'static str) -> Result<(), Rejection> {
+    if condition { Ok(()) } else { Err(Rejection::Import(reason)) }
+}
+
 impl Replica {
     /// Admits an entry from a backup, and emits [`LogOpKind::Append`] for it. Returns `None` if the log already has the
     /// entry. The caller has verified the payload.
@@ -75,8 +80,6 @@ impl Replica {
         let state = self.raft.log().newest_state();
         let end = rules.end();
         let imported = state.imported().unwrap_or_default();
-        let require =
-            |condition: bool, reason| if condition { Ok(()) } else { Err(Rejection::Import(reason)) };
         if state.is_deleted() {
             return Err(Rejection::Deleted);
         } else if let Control::Carried(carried) = backup_entry.control {
@@ -109,6 +112,20 @@ impl Replica {
                 "records extend past the snapshot's end offset before all its chunks were imported",
             )?;
         }
+        self.validate_imported_content(clock, backup_entry)
+    }
+
+    /// Applies the rules for each kind of entry to an entry that belongs at the end of the log. The result is that of
+    /// [`Self::validate_import`].
+    fn validate_imported_content(
+        &self,
+        clock: Clock,
+        backup_entry: &EntryMeta,
+    ) -> Result<Option<Control>, Rejection> {
+        let rules = AdmissionRules(self.raft.log());
+        let state = self.raft.log().newest_state();
+        let end = rules.end();
+        let imported = state.imported().unwrap_or_default();
         match backup_entry.control {
             Control::None if backup_entry.kind == RecordKind::Data => {
                 require(

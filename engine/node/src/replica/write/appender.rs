@@ -86,7 +86,7 @@ impl Appender<'_> {
             {
                 return AppendBatch::ended_by(consumed, 1, WriteOutcome::Failed(error));
             }
-            let Conditions { expected, fence } = conditions.unwrap_or_default();
+            let conditions @ Conditions { fence, .. } = conditions.unwrap_or_default();
             let session = session.map(|request| SessionRef {
                 session: replica.session_ids().in_log(request.session),
                 ..request
@@ -124,17 +124,7 @@ impl Appender<'_> {
                 None => (1, batch.head(), payload.len(), payload_crc),
             };
             consumed += appends - 1;
-            let has_extended_header = session.is_some() || fence.is_some() || head.format == BatchHead::KAFKA;
-            let record_bytes =
-                u32::try_from(record_bytes(payload_bytes, has_extended_header)).unwrap_or(u32::MAX);
-            let proposal = Proposal::Append {
-                batch: head,
-                session,
-                fence,
-                expected_end: expected,
-                record_bytes,
-                payload_crc,
-            };
+            let proposal = proposal(head, session, conditions, payload_bytes, payload_crc);
             let outcome = match proposer.admit(proposal, self.effects) {
                 Ok(Admitted::New(ref meta)) => {
                     let log = &mut self.log;
@@ -146,13 +136,8 @@ impl Appender<'_> {
                         let in_place = batch.is_in_place() || matches!(write.reply_to, ReplyTo::Client(_));
                         self.writer.write_entry(log, ticket, meta, payload, in_place);
                     }
-                    await_entry(
-                        self.applier,
-                        &mut self.clients,
-                        self.clock.now,
-                        meta,
-                        &mut remaining[..appends],
-                    );
+                    let requests = &mut remaining[..appends];
+                    await_entry(self.applier, &mut self.clients, self.clock.now, meta, requests);
                     continue;
                 }
                 Ok(Admitted::Existing(receipt)) => {
@@ -170,6 +155,20 @@ impl Appender<'_> {
         }
         AppendBatch { consumed, unanswered: None }
     }
+}
+
+/// Returns the proposal of an entry whose payload has `payload_bytes`.
+#[inline]
+fn proposal(
+    batch: BatchHead,
+    session: Option<SessionRef>,
+    Conditions { expected, fence }: Conditions,
+    payload_bytes: usize,
+    payload_crc: u32,
+) -> Proposal {
+    let has_extended_header = session.is_some() || fence.is_some() || batch.format == BatchHead::KAFKA;
+    let record_bytes = u32::try_from(record_bytes(payload_bytes, has_extended_header)).unwrap_or(u32::MAX);
+    Proposal::Append { batch, session, fence, expected_end: expected, record_bytes, payload_crc }
 }
 
 /// Returns an error if the batch is too large for any entry.
