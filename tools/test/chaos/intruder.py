@@ -41,6 +41,7 @@ def requests(name, log, p, lease):
             *(admin_request(1, p, 0, 1, 1, 0, 1), admin_request(2, 66, b'127.1.0.66:7100', 0, 0), admin_request(8, p, 1, 1, 99, 1, 1)),
             *(command(5, 1, 1), command(6, 1, 1), command(7, p), command(8, 1), command(9, p, 1, 2), command(23, 1)),
             *(command(28, b'nothing', 0, 1, 8, b''), command(40, 1, 1, 9000), command(41, 1, 0, 0), query(16, 0), operate(6, 9), tidelog.read(CORE, 1)),
+            *(command(48, 0), command(49, b'file:///nowhere', 1), operate(10, *[0] * 7), operate(11, *[0] * 5)),
         ],
         # The commands that only nodes may send.
         '': [
