@@ -8,7 +8,7 @@
 //! A segment begins with two copies of its header, one in each page of 4096 bytes. A batch has a header of 128 bytes,
 //! records with headers of 64 bytes, and a footer that lists the records.
 
-use crate::common::{ModelHarness, NODE, summaries, tiny_options};
+use crate::common::{ModelHarness, NODE, segments, summaries, tiny_options};
 use std::time::Duration;
 use tidelog_io::Wait;
 use tidelog_sim::{CrashPoint, DiskFault};
@@ -230,6 +230,31 @@ fn unreadable_pages_and_lost_writes_are_detected_and_repaired() {
             assert_ne!(scrub_stats(&mut harness).last_corruption, "", "{context}");
             repair_and_check(&mut harness, &context);
         }
+    }
+}
+
+/// Regression test (simulator seed 201280): the scrubber took the end of a WAL epoch from the next segment's header. When
+/// that could not be read, it continued past the end, and reported the torn write there as corruption.
+#[test]
+fn torn_write_is_no_corruption_although_the_end_of_its_epoch_is_unreadable() {
+    for is_earlier_batch_corrupt in [false, true] {
+        let mut harness = long_wal(&scrub_options());
+        harness.close();
+        let [.., earlier, _, last] = &batches(&mut harness)[..] else { panic!("too few batches") };
+        assert_eq!(earlier.file, last.file);
+        for batch in [last].into_iter().chain(is_earlier_batch_corrupt.then_some(earlier)) {
+            assert!(harness.world.write_raw(NODE, &batch.file, batch.offset + batch.footer_offset, &[0; 64]));
+        }
+        let next_segment =
+            |harness: &ModelHarness| segments(harness).into_iter().find(|name| *name > last.file);
+        // An interrupted recovery has removed the unused segment, so the next epoch begins where this segment ends.
+        assert!(harness.world.remove(NODE, next_segment(&harness).unwrap()));
+        harness.open().unwrap();
+        assert!(harness.world.make_unreadable(NODE, next_segment(&harness).unwrap(), 4096, 4096));
+        run_scrub_pass(&mut harness);
+        // One finding is the unreadable copy of the header.
+        let stats = scrub_stats(&mut harness);
+        assert_eq!(stats.superseded, 1 + u64::from(is_earlier_batch_corrupt), "{stats:?}");
     }
 }
 

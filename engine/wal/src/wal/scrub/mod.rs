@@ -34,16 +34,14 @@ pub(crate) mod verifier;
 
 use crate::batch::frozen::BatchPointer;
 use crate::event::RecordRange;
-use crate::format::{BATCHES_START, BatchHeader, SegmentHeader};
+use crate::format::SegmentHeader;
 use crate::scan::record_walk::RecordWalk;
-use crate::scan::scanner::check_placement;
-use crate::segment::name::is_sorted;
 use crate::wal::Wal;
 use crate::wal::background::checkpoint::Checkpoints;
 use crate::wal::background::rewrite::RewriteFindings;
 use crate::wal::read::job::{ReadJob, ReadPurpose};
 use crate::wal::scrub::header::HeaderRepairs;
-use crate::wal::scrub::verifier::{ScrubCorruption, SegmentEnd, Verifier};
+use crate::wal::scrub::verifier::{ScrubCorruption, Verifier};
 use crate::wal::shared_state::SharedState;
 use bytes::Bytes;
 use core::time::Duration;
@@ -93,8 +91,6 @@ enum ScrubPhase {
     Idle,
     /// Read the segment's header.
     Header,
-    /// Read the start of the next segment, which records where this segment's batches end.
-    NextHeader,
     /// Read the segment's batches.
     Batches,
     /// Read the live entries in the segment's corrupt ranges.
@@ -108,9 +104,8 @@ enum ScrubPhase {
 struct CorruptRange {
     from: Lsn,
     to: Lsn,
-    /// Whether the range is left out of the `superseded` count, because it held needed data or is only suspect: it may
-    /// just be unused space after the segment's last batch.
-    is_accounted_for: bool,
+    /// Whether the range held data that is still needed. Otherwise it counts as `superseded`.
+    is_needed: bool,
 }
 
 /// The scrubber of one WAL.
@@ -160,7 +155,7 @@ impl Scrubber {
     fn mark_needed(&mut self, from: Lsn, to: Lsn) {
         for corrupt in self.corrupt_ranges.iter_mut().filter(|corrupt| from < corrupt.to && corrupt.from < to)
         {
-            corrupt.is_accounted_for = true;
+            corrupt.is_needed = true;
         }
     }
 }
@@ -238,19 +233,7 @@ impl Scrubber {
                 self.stats.bytes = 0;
                 self.next_segment(shared);
             }
-            ScrubPhase::Header | ScrubPhase::NextHeader => match self.header_extent(shared) {
-                // The next segment was started, but its first batch is not durable yet.
-                Some((base, _))
-                    if shared.durable <= base.plus(BATCHES_START) && self.phase == ScrubPhase::NextHeader =>
-                {
-                    self.next_at = shared.clock.now.after(RETRY_DELAY);
-                }
-                Some((base, bytes)) => {
-                    let page = self.header_pages.as_ref().map_or(0, Vec::len);
-                    return Some(self.raw_read(shared, base, base.plus(page as u64 * PAGE), bytes));
-                }
-                None => self.next_segment(shared),
-            },
+            ScrubPhase::Header => return self.read_header(shared),
             ScrubPhase::Batches => return self.read_batches(shared, checkpoints),
             ScrubPhase::Entries => return self.read_entries(shared),
             ScrubPhase::Records => return self.read_records(shared),
@@ -275,7 +258,7 @@ impl Scrubber {
     /// Finishes the current segment, and counts its harmless corruption as superseded.
     fn close_segment(&mut self) {
         self.stats.superseded +=
-            self.corrupt_ranges.iter().filter(|corrupt| !corrupt.is_accounted_for).count() as u64;
+            self.corrupt_ranges.iter().filter(|corrupt| !corrupt.is_needed).count() as u64;
         self.corrupt_ranges.clear();
         self.entries_to_read.clear();
         if let Some(verifier) = self.verifier.take() {
@@ -286,28 +269,17 @@ impl Scrubber {
         }
     }
 
-    /// The current segment and the next one. Returns `None` if the current one was reclaimed.
-    fn current_and_next(&self, shared: &SharedState) -> Option<(Lsn, Option<Lsn>)> {
-        let current = self.position;
-        shared.files.get(current)?;
-        let next = shared
-            .files
-            .iter_from(current.plus(1))
-            .next()
-            .map(|(base, _)| base)
-            .filter(|base| !is_sorted(*base));
-        Some((current, next))
-    }
-
-    /// The header pages to read, as a segment's base LSN and a length. These are the two copies of this segment's
-    /// header (one at a time after a read error), or the next segment's two copies and the header of its first batch.
-    fn header_extent(&self, shared: &SharedState) -> Option<(Lsn, usize)> {
-        let (base, next) = self.current_and_next(shared)?;
-        match self.phase {
-            ScrubPhase::Header if self.header_pages.is_some() => Some((base, PAGE_BYTES)),
-            ScrubPhase::Header => Some((base, 2 * PAGE_BYTES)),
-            _ => next.map(|next| (next, 3 * PAGE_BYTES)),
+    /// Reads the two copies of the current segment's header, one at a time after a read error.
+    fn read_header(&mut self, shared: &SharedState) -> Option<ReadJob> {
+        let base = self.position;
+        if shared.files.get(base).is_none() {
+            // The segment was reclaimed.
+            self.next_segment(shared);
+            return None;
         }
+        let (page, bytes) =
+            self.header_pages.as_ref().map_or((0, 2 * PAGE_BYTES), |read| (read.len(), PAGE_BYTES));
+        Some(self.raw_read(shared, base, base.plus(page as u64 * PAGE), bytes))
     }
 
     fn raw_read(&mut self, shared: &SharedState, base: Lsn, extent: Lsn, bytes: usize) -> ReadJob {
@@ -337,7 +309,6 @@ impl Scrubber {
         }
         match (self.phase, result) {
             (ScrubPhase::Header, result) => self.on_header_read(shared, base, result),
-            (ScrubPhase::NextHeader, result) => self.on_next_header_read(shared, base, result),
             (ScrubPhase::Batches, Ok(bytes)) => {
                 self.single_pages_remaining = self.single_pages_remaining.saturating_sub(1);
                 let available_bytes = bytes.len() / PAGE_BYTES * PAGE_BYTES;
@@ -430,42 +401,11 @@ impl Scrubber {
         let pointer =
             self.prev_segment.take().filter(|(end, epoch, _)| (*end, *epoch) == (base, expected.epoch));
         let pointer = pointer.map(|(_, _, pointer)| pointer);
-        // The active segment has no successor, even if it is full, so it is verified up to where it ended when the
-        // scrub pass began.
-        let is_active = base == shared.active.base();
-        let segment_end = if is_active { SegmentEnd::At(self.pass_end) } else { SegmentEnd::Unknown };
-        self.verifier = Some(Verifier::new(expected, segment_end, pointer));
+        // The active segment is still growing, so it is verified up to where it ended when the scrub pass began.
+        let finished_segment = shared.files.get(base).filter(|_| base != shared.active.base());
+        let batches_end = finished_segment.map_or(self.pass_end, |file| file.written_end);
+        self.verifier = Some(Verifier::new(expected, batches_end, pointer));
         self.single_pages_remaining = 0;
-        self.phase = if is_active { ScrubPhase::Batches } else { ScrubPhase::NextHeader };
-    }
-
-    /// Derives the end of this segment's batches from the start of the next segment.
-    fn on_next_header_read(&mut self, shared: &SharedState, next_base: Lsn, result: Result<&[u8], &IoError>) {
-        let current = shared.files.get(self.position).map(|file| (file.epoch, file.end, file.written_end));
-        let expected = expected_header(shared, next_base);
-        let (Some((epoch, end, written_end)), Some(expected)) = (current, expected) else {
-            return self.next_segment(shared);
-        };
-        let bytes = result.unwrap_or_default();
-        let next_header =
-            SegmentHeader::decode_either(bytes).ok().filter(|header| is_same_segment(header, &expected));
-        let first_batch = bytes.get(2 * PAGE_BYTES..).and_then(|page| BatchHeader::decode(page).ok());
-        let first_batch =
-            first_batch.filter(|batch| check_placement(batch, &expected, expected.start()).is_ok());
-        // If the segments between the two were reclaimed, the next segment says nothing about this one.
-        let segment_end = match (next_header, first_batch) {
-            (Some(next_header), _) if next_header.epoch > epoch && next_header.prev_epoch_end <= end => {
-                SegmentEnd::At(next_header.prev_epoch_end)
-            }
-            (_, Some(batch)) if expected.epoch == epoch && next_base == end => {
-                SegmentEnd::AfterBatch(batch.prev)
-            }
-            _ if next_base > end => SegmentEnd::At(written_end),
-            _ => SegmentEnd::Unknown,
-        };
-        if let Some(verifier) = &mut self.verifier {
-            verifier.set_batches_end(segment_end);
-        }
         self.phase = ScrubPhase::Batches;
     }
 
@@ -512,18 +452,13 @@ impl Scrubber {
         base: Lsn,
         findings: Vec<ScrubCorruption>,
     ) {
-        for ScrubCorruption { from, to, reason, spans, footer_only, is_suspect } in findings {
-            if is_suspect {
-                // A suspect range counts as corruption only if it has live entries.
-                self.corrupt_ranges.push(CorruptRange { from, to, is_accounted_for: true });
-                continue;
-            }
+        for ScrubCorruption { from, to, reason, spans, footer_only } in findings {
             self.record_corruption(shared, base, from, to, &reason);
             if footer_only {
                 self.stats.superseded += 1;
                 continue;
             }
-            self.corrupt_ranges.push(CorruptRange { from, to, is_accounted_for: false });
+            self.corrupt_ranges.push(CorruptRange { from, to, is_needed: false });
             checkpoints.drop_corrupt(from, to, spans.as_deref());
             match spans {
                 Some(spans) => {

@@ -6,8 +6,7 @@
 //! the work per call is bounded by the chunk.
 //!
 //! It does no I/O and, unlike the index, does not know which entries are live. The caller specifies where the segment's
-//! batches end ([`SegmentEnd`]). If that is unknown, the bytes after the last batch are reported like any other range,
-//! and the index then finds no entry in them.
+//! batches end, because the bytes after them may be a torn write or left over from an earlier use of the file.
 
 use crate::batch::frozen::BatchPointer;
 use crate::error::BatchDefect;
@@ -18,17 +17,6 @@ use tidelog_types::record::HEADER_BYTES;
 use tidelog_types::{Lsn, RecordHeader};
 
 const PAGE: u64 = PAGE_BYTES as u64;
-
-/// The end of a segment's batches.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum SegmentEnd {
-    /// After the batch at this LSN, to which the next segment's first batch points.
-    AfterBatch(Lsn),
-    /// At this LSN.
-    At(Lsn),
-    /// The end is not known.
-    Unknown,
-}
 
 /// A corrupt range of a segment.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -41,9 +29,6 @@ pub(crate) struct ScrubCorruption {
     pub(crate) spans: Option<Vec<Span>>,
     /// Whether only the footer is corrupt, and the records are intact.
     pub(crate) footer_only: bool,
-    /// Whether the range may just be unused space after the segment's last batch, because the end of the batches is
-    /// unknown.
-    pub(crate) is_suspect: bool,
 }
 
 /// The batch that is being verified.
@@ -63,7 +48,8 @@ struct CurrentBatch {
 #[derive(Debug)]
 pub(crate) struct Verifier {
     segment: SegmentHeader,
-    batches_end: SegmentEnd,
+    /// The LSN at which the segment's batches end.
+    batches_end: Lsn,
     /// The LSN up to which the segment may be read.
     read_limit: Lsn,
     /// The previous batch, if it is known.
@@ -83,15 +69,11 @@ pub(crate) struct Verifier {
 impl Verifier {
     /// Creates a verifier for `segment`. `pointer` identifies the batch before the segment's first batch, if it is
     /// known.
-    pub(crate) fn new(
-        segment: SegmentHeader,
-        batches_end: SegmentEnd,
-        pointer: Option<BatchPointer>,
-    ) -> Verifier {
+    pub(crate) fn new(segment: SegmentHeader, batches_end: Lsn, pointer: Option<BatchPointer>) -> Verifier {
         let start = segment.start();
         Verifier {
             segment,
-            batches_end,
+            batches_end: batches_end.min(segment.end()),
             read_limit: segment.end(),
             prev_pointer: pointer,
             current: None,
@@ -121,11 +103,6 @@ impl Verifier {
         self.read_limit = limit.min(self.segment.end());
     }
 
-    /// Sets the end of the segment's batches.
-    pub(crate) fn set_batches_end(&mut self, end: SegmentEnd) {
-        self.batches_end = end;
-    }
-
     /// The last batch seen.
     pub(crate) const fn pointer(&self) -> Option<BatchPointer> {
         self.prev_pointer
@@ -152,22 +129,7 @@ impl Verifier {
 
     /// Whether the verifier has reached the end of the segment's batches.
     pub(crate) fn is_finished(&self) -> bool {
-        let lsn = self.lsn();
-        if self.current.is_some() {
-            return false;
-        }
-        if lsn.0 + PAGE > self.segment.end().0 {
-            return true;
-        }
-        match self.batches_end {
-            SegmentEnd::At(end) => lsn >= end,
-            SegmentEnd::AfterBatch(last) => match self.prev_pointer {
-                Some(pointer) if self.gap.is_none() => pointer.lsn == last,
-                // The WAL moved on without writing a batch to this segment.
-                _ => last < self.segment.start() && lsn == self.segment.start(),
-            },
-            SegmentEnd::Unknown => false,
-        }
+        self.current.is_none() && self.lsn() >= self.batches_end
     }
 
     /// Consumes the bytes of [`Self::next_extent`], or a prefix of them. If `is_unreadable` is set, the bytes are
@@ -195,11 +157,8 @@ impl Verifier {
 
     /// Takes the corruption found since the last call. Once the verifier has finished, this includes a trailing gap.
     pub(crate) fn take_findings(&mut self) -> Vec<ScrubCorruption> {
-        if self.is_finished()
-            && let Some(gap) = self.gap.take()
-        {
-            self.findings
-                .push(ScrubCorruption { is_suspect: self.batches_end == SegmentEnd::Unknown, ..gap });
+        if self.is_finished() {
+            self.findings.extend(self.gap.take());
         }
         std::mem::take(&mut self.findings)
     }
@@ -220,10 +179,7 @@ impl Verifier {
         let Some(page) = self.buffer.get(self.buffer_offset..self.buffer_offset + PAGE_BYTES) else {
             return false;
         };
-        let end = match self.batches_end {
-            SegmentEnd::At(end) => end,
-            _ => self.segment.end(),
-        };
+        let end = self.batches_end;
         let decoded = BatchHeader::decode(page).map_err(BatchDefect::Header);
         let decoded =
             decoded.and_then(|header| check_placement(&header, &self.segment, lsn).map(|()| header));
@@ -255,14 +211,8 @@ impl Verifier {
                     Some(gap) => gap.to = to,
                     None => {
                         let reason = reason.to_string();
-                        self.gap = Some(ScrubCorruption {
-                            from: lsn,
-                            to,
-                            reason,
-                            spans: None,
-                            footer_only: false,
-                            is_suspect: false,
-                        });
+                        self.gap =
+                            Some(ScrubCorruption { from: lsn, to, reason, spans: None, footer_only: false });
                     }
                 }
                 // After a gap, the next batch's pointer cannot be checked.
@@ -348,14 +298,7 @@ impl Verifier {
         let reason = current.defect.or_else(|| footer.is_none().then(|| "its footer is corrupt".to_owned()));
         if let Some(reason) = reason {
             let spans = footer.map(|f| f.current);
-            self.findings.push(ScrubCorruption {
-                from: header.lsn,
-                to: end,
-                reason,
-                spans,
-                footer_only,
-                is_suspect: false,
-            });
+            self.findings.push(ScrubCorruption { from: header.lsn, to: end, reason, spans, footer_only });
         }
         self.prev_pointer = Some(BatchPointer { lsn: header.lsn, crc: header.crc, seq: header.batch_seq });
         self.buffer_offset += total_bytes - header.footer_offset as usize;
