@@ -56,7 +56,7 @@ const TASKS: &[Task] = &[
         "run --locked --quiet --package tidelog-size --",
     ),
     script("pages", "Write the generated pages of the documentation, and the CLI transcripts"),
-    script("book", "Build the documentation as a book in target/book"),
+    script("book", "Build the documentation as a book, with the rustdoc, in target/book"),
     script("crates", "Build every public crate from its package alone"),
     script("dist [OPTIONS]", "Build the release archives and their checksums in target/archives"),
 ];
