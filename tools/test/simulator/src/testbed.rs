@@ -555,6 +555,14 @@ impl Testbed {
         MapChecker::map_of(self.cluster.nodes.get(leader)?).cloned()
     }
 
+    /// Whether the core has moved a node's replica of a partition to another node, or has planned to.
+    pub(crate) fn is_moved_away(&self, node: u64, partition: PartitionId) -> bool {
+        let Some(map) = self.leader_map() else { return false };
+        let planned = map.move_request(partition).map(|request| &request.to);
+        let members = planned.or(map.entry(partition).map(|entry| &entry.members));
+        members.is_some_and(|members| !members.voters.contains(&NodeId(node)))
+    }
+
     /// Checks that every node and the core have the currently configured address and zone of each node.
     pub(crate) fn check_registrations(&self) -> Result<(), String> {
         let configs = &self.cluster.node_configs;

@@ -14,6 +14,7 @@ use crate::time::nanos;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tidelog_net::Error;
+use tidelog_types::PartitionId;
 
 /// The names of the trials in reports.
 pub(super) const TRIALS: [&str; 4] =
@@ -150,7 +151,11 @@ fn check_trial(
         // Seed 42050: the successor of a single handover may need a second election.
         let generation_before = generations_before.get(&partition).copied().unwrap_or(generation);
         let changes = run.testbed.checkers.leader_changes(partition, (generation_before, generation));
-        ensure(67, changes <= changes_max.max(u64::from(was_blocked(&partition))), || {
+        // Seed 231114: the balancer may move the leader's replica at any time, which takes one more handover.
+        let old_leader = leaders_before.get(&partition).copied().flatten();
+        let is_moved = old_leader.is_some_and(|node| run.testbed.is_moved_away(node, PartitionId(partition)));
+        let allowed_changes = changes_max.max(u64::from(was_blocked(&partition))) + u64::from(is_moved);
+        ensure(67, changes <= allowed_changes, || {
             format!("{name}: partition {partition} has changed its leader {changes} times in {duration:?}")
         })?;
     }

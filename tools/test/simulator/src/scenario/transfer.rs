@@ -24,6 +24,26 @@ fn make_leader_of_all(s: &Scenario, node: u64) {
     }
 }
 
+/// Seed 231114: a checker blamed a stall for the handover of a leader whose replica was being moved.
+#[test]
+fn only_moved_replica_excuses_its_handover() {
+    scenario_with(with_nodes(4), |s| {
+        let core = s.client().core();
+        s.wait(core.set_balancing(false)).unwrap();
+        s.wait_for_moves();
+        let leader = s.leader(P0);
+        let spare = (1..=4).find(|node| !s.has_replica(*node, P0)).expect("there are three replicas");
+        let moved_nodes =
+            || Vec::from_iter((1..=4).filter(|node| s.testbed.borrow().is_moved_away(*node, P0)));
+        assert_eq!(moved_nodes(), [spare]);
+        s.wait(core.move_replica(P0, NodeId(leader), NodeId(spare))).unwrap();
+        assert_eq!(moved_nodes(), [leader]);
+        s.wait_for_moves();
+        assert_eq!(moved_nodes(), [leader]);
+        assert_ne!(s.leader(P0), leader);
+    });
+}
+
 #[test]
 fn leadership_is_transferred_on_request() {
     scenario_with(with_partitions(3), |s| {
