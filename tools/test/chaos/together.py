@@ -18,7 +18,7 @@ from clients import Clients
 from ledger import Ledger
 from rig import CLIENTS, PORT, SlowCachedDisk, host, info, require, run_checked, until
 from shaping import Shaper, both_ways
-from tidelog import now
+from tidelog import now, run
 from tiering import expect_alarm, expect_no_alarm
 from workload import (
     NODE,
@@ -49,6 +49,7 @@ OVERTIME_SECONDS_MAX = 900
 SHAPED_PACKETS_MIN = 500
 # A restart would hide a leak, so only a power loss of all nodes stops this node, and only in the first third of a long run.
 SURVIVOR, LONG_RUN_SECONDS = 1, 1800
+SURVIVOR_COLOUR, OTHER_COLOUR, TEXT_COLOUR, MUTED_COLOUR = '#0b6fb8', '#a3adb8', '#1f2328', '#59636e'
 
 
 async def use_bucket(rig, name):
@@ -106,16 +107,25 @@ class Usage:
             with open(f'{self.rig.root}/memory.jsonl', 'a') as file:
                 print(json.dumps(line), file=file)
 
-    def plot(self, path):
+    def plot(self, path, version):
+        """Draws the samples in the style of the plots of bench/competitors."""
+        import matplotlib
         from matplotlib.figure import Figure
 
-        for axes, (name, nodes) in zip((figure := Figure((9, 7), layout='tight')).subplots(3, sharex=True), self.samples.items()):
-            for id, points in nodes.items():
-                axes.plot(*zip(*points[:: 1 + len(points) // 300]), label=f'node {id}', linewidth=1)
+        matplotlib.rcParams.update({'svg.fonttype': 'none', 'font.sans-serif': ['Helvetica', 'Arial', 'DejaVu Sans'], 'font.size': 9,
+                                    'text.color': TEXT_COLOUR, 'axes.spines.top': False, 'axes.spines.right': False})
+        figure = Figure((8.33, 6), layout='constrained')
+        figure.suptitle('Memory, file descriptors and disk use of five nodes during faults', x=0.01, ha='left', size=12, weight='bold')
+        panels = figure.subplots(len(self.samples), sharex=True)
+        for axes, (name, nodes) in zip(panels, self.samples.items()):
+            for id, points in sorted(nodes.items(), key=lambda node: node[0] == SURVIVOR):
+                style = dict(color=SURVIVOR_COLOUR, linewidth=1.5) if id == SURVIVOR else dict(color=OTHER_COLOUR, linewidth=0.8)
+                axes.plot(*zip(*points[:: 1 + len(points) // 300]), **style)
             axes.set(ylabel=name, ylim=0)
-        axes.set(xlabel='minutes')
-        axes.legend(ncols=len(SHARDS))
-        figure.savefig(path)
+        panels[0].set_title(f'Tidelog {version}. Blue: node {SURVIVOR}, which only stops if all nodes lose power. Grey: the other nodes.',
+                            loc='left', size=9, color=MUTED_COLOUR)
+        panels[-1].set(xlabel='minutes')
+        figure.savefig(path, metadata={'Date': None} if path.endswith('.svg') else None)
 
     def check(self, must_plateau):
         for name, nodes in self.samples.items():
@@ -356,6 +366,6 @@ async def together(rig, seconds=300, plot=''):
 
     await soak.stop_load()
     if plot:
-        usage.plot(plot)
+        usage.plot(plot, (await run(tidelog.BIN, '--version'))[1].split()[1])
     await soak.check_restore()
     usage.check(seconds >= LONG_RUN_SECONDS)
