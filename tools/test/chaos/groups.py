@@ -6,6 +6,7 @@ the same file, whose order is therefore that of the events."""
 
 import asyncio
 import collections
+import contextlib
 import itertools
 import subprocess
 import sys
@@ -63,14 +64,14 @@ class Group:
         return owners, read
 
     async def check_offsets(self):
-        request = [self.client.library.ConsumerGroupTopicPartitions(NAME)]
+        """Asks through a consumer that does not join. The admin client can abort the process if the coordinator dies (librdkafka issue 4605)."""
+        partitions = [self.client.library.TopicPartition(NAME, partition) for partition in range(PARTITIONS)]
         try:
-            (found,) = await self.client.results(self.client.admin.list_consumer_group_offsets(request, request_timeout=5))
+            with contextlib.closing(self.client.consumer(NAME)) as consumer:
+                found = await asyncio.to_thread(consumer.committed, partitions, timeout=5)
         except self.client.library.KafkaException:
-            # The admin client keeps the coordinator that it has once cached.
-            self.client = Client(self.servers)
             return
-        offsets = collections.Counter({it.partition: max(it.offset, 0) for it in found.topic_partitions})
+        offsets = collections.Counter({it.partition: max(it.offset, 0) for it in found})
         require(offsets >= self.committed, 'a committed offset has gone back', self.committed, offsets)
         self.committed = offsets
 
