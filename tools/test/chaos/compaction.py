@@ -211,7 +211,7 @@ async def compacted_gaps(rig, system: System = 'tidelog'):
     records += [dict(key=key, value=value) for value in (large, None) for key in (b'd', b'e')]
     topics = ['none', 'gzip', 'snappy', 'lz4', 'zstd']
     for topic in topics:
-        await client.create(topic, settings={'cleanup.policy': 'compact', 'segment.ms': '1000', 'min.cleanable.dirty.ratio': '0.01', 'delete.retention.ms': '1000'})
+        await client.create(topic, settings={'cleanup.policy': 'compact', 'segment.ms': '1000', 'max.compaction.lag.ms': '1000', 'delete.retention.ms': '1000'})
         # The time of a tombstone begins with the first cycle in which it is not the last record.
         await client.produce(topic, [*records, dict(key=b'last', value=b'last')], settings={'compression.type': topic})
 
