@@ -142,7 +142,7 @@ impl<'a, 'c> EpochReplay<'a, 'c> {
             // A batch that cannot be distinguished from a torn write is treated as corrupt: its entries keep their
             // positions in the log, but cannot be read.
             (Classification::Corrupt | Classification::Suspect, Some((end, pointer))) => {
-                self.cx.scan_result.state.files.set_written_end(end);
+                self.keep_in_segment(batch, end);
                 let contents = self.salvage(disk, batch, end, &evidence, &mut finding)?;
                 self.tail.push_invalid(UnconfirmedBatch {
                     required_durable_lsn: evidence.evidence_end,
@@ -155,7 +155,7 @@ impl<'a, 'c> EpochReplay<'a, 'c> {
             // The batch has nothing to rewrite, but it keeps its position in the chain. If it is the last batch that
             // stays in place, the new epoch must point to it.
             (Classification::Superseded, Some((end, pointer))) => {
-                self.cx.scan_result.state.files.set_written_end(end);
+                self.keep_in_segment(batch, end);
                 let contents = TailBatch::Invalid { lsn: batch.lsn, bytes: Vec::new(), items: Vec::new() };
                 self.tail.push_invalid(UnconfirmedBatch {
                     required_durable_lsn: evidence.evidence_end,
@@ -168,6 +168,14 @@ impl<'a, 'c> EpochReplay<'a, 'c> {
         }
         self.cx.report.findings.push(finding);
         Ok(ControlFlow::Continue(()))
+    }
+
+    /// Records that an invalid batch stays in its segment. The scan continues at `end`, which may lie in the next
+    /// segment. If the batch's header is lost too, it then counts as reaching to the end of its own segment.
+    fn keep_in_segment(&mut self, batch: &RejectedBatch, end: Lsn) {
+        let Some(source) = self.scanner.current_source() else { return };
+        let batch_end = batch.header.map_or(end, |header| header.end()).min(source.header.end());
+        self.cx.scan_result.state.files.set_written_end(batch_end);
     }
 
     /// Whether a dry run has to read the batch again, because it may have seen a write in progress. The batch is

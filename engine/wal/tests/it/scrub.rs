@@ -258,6 +258,36 @@ fn torn_write_is_no_corruption_although_the_end_of_its_epoch_is_unreadable() {
     }
 }
 
+/// Regression test: recovery knew only that such a batch is followed by one in the next segment, and did not record it as
+/// part of its own segment. The scrubber then skipped it, and reported the intact batch after it instead.
+#[test]
+fn last_batch_of_a_segment_is_scrubbed_after_recovery_without_its_footer() {
+    let crashed_wal = |appends| {
+        let mut harness = ModelHarness::opened(11, scrub_options());
+        for _ in 0..appends {
+            harness.append_entry(0, &[7; 5000]).unwrap();
+            harness.wait_until_durable();
+        }
+        harness.world.crash(NODE);
+        let all_batches = batches(&mut harness);
+        let first_segment = all_batches.chunk_by(|a, b| a.file == b.file).next().unwrap().to_vec();
+        (harness, first_segment)
+    };
+    let (_, first_segment) = crashed_wal(100);
+    let last = first_segment.last().unwrap();
+    for corrupt_byte in [9, 128 + 9] {
+        let (mut harness, _) = crashed_wal(first_segment.len() + 3);
+        for byte in [corrupt_byte, last.footer_offset + 10] {
+            assert!(harness.world.flip_bit(NODE, &last.file, last.offset + byte));
+        }
+        harness.open().unwrap();
+        run_scrub_pass(&mut harness);
+        let stats = scrub_stats(&mut harness);
+        assert!(stats.last_corruption.contains(&last.file), "{last:?}: {stats:?}");
+        repair_and_check(&mut harness, &format!("byte {corrupt_byte}"));
+    }
+}
+
 #[test]
 fn corrupt_header_copy_is_repaired() {
     let options = scrub_options();
