@@ -219,3 +219,15 @@ impl Chunk {
                 == Some((self.offsets.end, self.time_ms))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// No recorded backup is encrypted. The expected value comes from the reference implementation of XXH64.
+    #[test]
+    fn fingerprint_of_an_encrypted_backup_matches_the_format() {
+        let recipients = ["age1a", "age1b"].map(String::from);
+        assert_eq!(Fingerprint::from_cycle(7, &recipients), Fingerprint(5_435_849_484_494_461));
+    }
+}

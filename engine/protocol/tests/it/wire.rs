@@ -66,6 +66,31 @@ fn append_request_matches_documented_example() {
 }
 
 #[test]
+fn frame_kinds_have_their_documented_codes() {
+    let page = include_str!("../../../../docs/internals/formats/wire.md");
+    for (code, kind) in (0..=255).filter_map(|code| Some((code, FrameKind::from_code(code)?))) {
+        assert!(page.contains(&format!("\n| {code} | {kind:?} | ")), "{kind:?} has the code {code}");
+    }
+}
+
+/// The recording of version 0.4 has none of these requests.
+#[test]
+fn export_and_routes_requests_match_documented_fields() {
+    let partition = PartitionId(5);
+    let export = |end, part| Request::Read(Read::Export { partition, end, part });
+    let state = Export::State { snapshot_id: 8, chunk: 2 };
+    let requests = [
+        (export(None, Export::Tokens), (FrameKind::Export, [7, 5, u64::MAX, 0, 0])),
+        (export(Some(Offset(6)), Export::Applied), (FrameKind::Export, [7, 5, 6, 1, 0])),
+        (export(Some(Offset(6)), state), (FrameKind::Export, [7, 5, 6, 8, 3])),
+        (Request::Read(Read::Routes { around: partition }), (FrameKind::Routes, [7, 5, 0, 0, 0])),
+    ];
+    for (request, head) in requests {
+        assert_eq!(wire::request_head(7, &request), head);
+    }
+}
+
+#[test]
 fn header_decode_detects_every_bit_flip() {
     let intact = documented_bytes("A plain append of the three bytes");
     for bit in 0..64 * 8 {

@@ -62,6 +62,81 @@ fn fetch_request_matches_documented_example() {
     header.check_meta(&bytes[64..]).unwrap();
 }
 
+/// The frequent messages have a type, a flag, and six numbers at fixed offsets.
+#[test]
+fn frequent_messages_match_documented_encoding() {
+    use {AssertingMessage as A, ImmediateMessage as I};
+    let slot = |(kind, flag, numbers): (u8, u8, [u64; 6])| {
+        [&[kind, flag, 0, 0, 0, 0, 0, 0][..], &9u64.to_le_bytes(), &little_endian(&numbers)].concat()
+    };
+    let immediate = |it| PeerBody::Raft(Message::Immediate(it));
+    let asserting = |it| PeerBody::Raft(Message::Asserting(it));
+    // Each field gets a different number, so that two swapped fields are noticed.
+    let (generation, round, index) = (Generation(20), 21, Index(22));
+    let (position, other) =
+        (Position::new(Index(23), Generation(13)), Position::new(Index(24), Generation(14)));
+    let append =
+        Append { generation, prev: position, count: 25, high_water: index, round, frees_space: true };
+    let disk = DiskState { oldest_write_age_ms: 26, health: DiskHealth::Stalled };
+    let fetch = SnapshotMessage::Fetch { covered: position, offset: 25, min_index: index, committed: other };
+    let messages = [
+        (immediate(I::Append(append)), (3, 1, [20, 23, 13, 25, 22, 21])),
+        (immediate(I::Heartbeat { generation, high_water: index, round }), (4, 0, [20, 22, 21, 0, 0, 0])),
+        (asserting(A::AppendReply { generation, matched: index, round }), (7, 0, [20, 22, 21, 0, 0, 0])),
+        (
+            asserting(A::AppendRejected { generation, prev: index, hint: position, round, corrupt: true }),
+            (8, 1, [20, 22, 23, 13, 21, 0]),
+        ),
+        (
+            asserting(A::HeartbeatReply { generation, round, matched: index, wall: WallMs(25), disk }),
+            (9, 0, [20, 21, 22, 25, 26, 2]),
+        ),
+        (PeerBody::Snapshot(fetch), (21, 0, [13, 23, 25, 22, 24, 14])),
+        (immediate(I::ReadIndex { run_id: 25, number: 26 }), (24, 0, [0, 25, 26, 0, 0, 0])),
+        (
+            immediate(I::ReadIndexReply { generation, run_id: 25, number: 26, index }),
+            (25, 0, [20, 25, 26, 22, 0, 0]),
+        ),
+    ];
+    for (message, fields) in messages {
+        assert_eq!(wire::encode_message(PartitionId(9), &message)[..], slot(fields), "{message:?}");
+    }
+    let replicas = ReplicaPair { from: position, to: other, directory: Incarnation(25) };
+    let encoded = wire::encode_replica_pair(PartitionId(9), replicas).unwrap();
+    assert_eq!(encoded[..], slot((16, 0, [13, 23, 24, 14, 25, 0])));
+}
+
+#[test]
+fn shard_heartbeat_and_fragment_match_documented_encoding() {
+    let heartbeat = ShardHeartbeat {
+        wal_epoch: 20,
+        number: 21,
+        acked_number: 22,
+        wall: WallMs(23),
+        disk: DiskState { oldest_write_age_ms: 24, health: DiskHealth::Stalled },
+        lease_promise: Duration::from_micros(25),
+        ended: vec![(PartitionId(26), Generation(27))],
+        watermarks: vec![LeaderWatermarks {
+            partition: PartitionId(28),
+            generation: Generation(29),
+            high_water: Index(31),
+            replicated: Index(30),
+        }],
+    };
+    assert_eq!(wire::shard_heartbeat_fields([18, 19], &heartbeat), [18, 19, 20, 21, 22]);
+    let mut meta = Vec::new();
+    wire::encode_shard_heartbeat(&heartbeat, &mut meta);
+    assert_eq!(meta, little_endian(&[23, 24, 2, 25, 1, 26, 27, 28, 29, 31, 30]));
+
+    let fragment =
+        wire::FragmentHeader { kind: FrameKind::Fetched, frame_number: 20, offset: 21, total_bytes: 22 };
+    assert_eq!(fragment.fields([18, 19]), [18, 19, 20, 21, 6 << 32 | 22]);
+}
+
+fn little_endian(numbers: &[u64]) -> Vec<u8> {
+    numbers.iter().flat_map(|number| number.to_le_bytes()).collect()
+}
+
 /// Infrequent messages share the message type 1. Their body starts at byte 16 of the slot, and consists of enum tags
 /// followed by the fields as varints.
 #[test]
