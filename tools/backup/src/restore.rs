@@ -85,8 +85,8 @@ pub struct RestoredLog {
     pub records: u64,
     /// The range of offsets in each partition.
     pub partitions: Vec<Offsets>,
-    /// The number of replicas per partition: the same as in the backup, or one per node if the cluster is smaller than
-    /// that.
+    /// The number of replicas per partition: the same as in the backup, or one per host if the cluster has fewer
+    /// hosts.
     pub replicas: u32,
     /// Whether the log has a retention policy, which stays suspended until the operator resumes it.
     pub retention_suspended: bool,
