@@ -781,6 +781,7 @@ transcripts! {
     slow_voter
     snapshot_below_a_pending_low_water_mark
     snapshot_point_carries_its_own_configuration
+    snapshot_point_commits_its_entry
     snapshot_point_is_installed
     snapshot_point_preserves_committed_entries
     snapshot_point_without_a_configuration

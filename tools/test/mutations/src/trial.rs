@@ -17,7 +17,7 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 /// The timeout of one test or seed.
-const RUN_TIME_MAX: Duration = Duration::from_secs(120);
+const RUN_TIME_MAX: Duration = Duration::from_secs(240);
 /// The CPU time of a seed search.
 const SEARCH_TIME_MAX: Duration = Duration::from_secs(300);
 /// The CPU time of a brief search, and the part of it that the protocol fuzzer gets.

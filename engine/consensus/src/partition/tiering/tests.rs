@@ -2,7 +2,7 @@
 
 use crate::partition::fixtures::clock;
 use crate::partition::rules::tests::{Partition, cursor, simple_append, trim};
-use crate::{Admitted, Proposal, Rejection};
+use crate::{Admitted, Effects, Proposal, Rejection};
 use core::num::NonZeroU64;
 use tidelog_types::{
     Archived, Expire, Index, LogSettings, Offload, Offset, OffsetAndEpoch, RecoveryEpoch, ReplicatedMs,
@@ -64,6 +64,17 @@ fn offload_needs_no_hole_the_same_history_and_the_same_settings() {
     assert_eq!(log.expect_rejection(offload(Offset(20), 31, 1)), Rejection::BeyondEnd { end: Offset(30) });
     let in_lost_epoch = offload(OffsetAndEpoch::new(Offset(20), RecoveryEpoch(1)), 30, 1);
     assert!(matches!(log.expect_rejection(in_lost_epoch), Rejection::Diverged { .. }));
+}
+
+/// After a restart, a replica may have released entries for a log start that it no longer knows to be committed.
+#[test]
+fn uncommitted_offload_is_not_mistaken_for_a_trim() {
+    for (log_start, is_trim) in [(trim(20), true), (offload(Offset(0), 20, 1), false)] {
+        let mut log = Partition::new(LogSettings::default());
+        (0..3).for_each(|_| _ = log.request_receipt(simple_append(10)).unwrap());
+        log.replica.propose(log.clock, log_start, &mut Effects::default()).unwrap();
+        assert_eq!(log.replica.log().is_released_by_trim(Index(5)), is_trim);
+    }
 }
 
 #[test]

@@ -152,7 +152,7 @@ fn protocol_fuzzer_finds_no_violation() {
     fuzz(3_000..50_000);
 }
 
-/// These seeds are a test of their own, so that the previous test stays short enough for the trial of a seeded bug.
+/// These seeds are a test of their own, so that they run beside those of the previous test.
 #[test]
 #[ignore = "takes half a minute; `cargo xtask sim` runs it"]
 fn further_seeds_pass() {

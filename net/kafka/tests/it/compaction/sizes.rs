@@ -193,7 +193,11 @@ fn cycle_stops_before_the_disk_is_full_and_continues_later() {
     }
     let space = harness.cluster.world().disk_space(1).unwrap();
     harness.cluster.world().set_capacity(1, Some(space.total_bytes - space.free_bytes + 48 * MIB));
-    harness.wait(20 * SECOND);
+    // A full disk would also stop the cycle, and soon get its space back, so the test looks throughout.
+    for _ in 0..80 {
+        harness.wait(SECOND / 4);
+        assert_eq!(alarm(&harness, 1, AlarmKind::DiskFull), None);
+    }
     assert!(topic_bytes(&mut harness) > 65 * MIB, "the cycle has not ended");
     let free_bytes = harness.cluster.world().disk_space(1).unwrap().free_bytes;
     assert!(free_bytes >= 12 * MIB, "the cycle has left only {free_bytes} bytes");
