@@ -47,6 +47,7 @@ tidelog log create events
 seq -f key:event-%g 9 | kcat -b $KAFKA -P -t events -K: -H h=1 -z gzip -X enable.idempotence=true
 kcat -b $KAFKA -G readers -X auto.offset.reset=earliest -e events
 tidelog kv put jobs/limit 20; tidelog kv put jobs/deleted 1
+tidelog lease grant printer --ttl 1h --holder desk
 tidelog acl grant shop read,append,write --logs orders --keys jobs/; tidelog quota set shop --keys 10
 echo first-password | tidelog user set shop
 tidelog backup create --to backup
@@ -65,6 +66,7 @@ echo dirty | tidelog append compacted --key d
 echo local | tidelog append tiered
 tidelog kv put jobs/later yes; tidelog kv delete jobs/deleted
 tidelog acl revoke intern
+tidelog lease grant scanner --ttl 1h --holder later
 echo second-password | tidelog user set later --iterations 8192
 tidelog backup create --to backup
 """
@@ -85,9 +87,10 @@ CHECKS = {
     "append sealed": "outcome",
     "append --fence 7:2": "outcome",
 }
-# These hold only for the data directories, because a restore changes versions and ends sessions.
+# These hold only for the data directories, because a restore changes versions, and ends sessions and leases.
 DIRECTORY_CHECKS = {
     "kv get jobs/limit": "value version",
+    "lease list": "lease resource holder ttl_ms",
     "append orders --session import --first-sequence 7": "outcome offset",
 }
 # The history of a typed state machine. Its first commands remain only in its snapshot, and the last two come after it.
@@ -95,8 +98,10 @@ TYPED_HISTORY = """
 kv put typed.toml a old; kv put typed.toml b kept; kv put typed.toml c deleted
 until ls typed/snap/*/*.snap; do kv put typed.toml filler "$(printf %100000s)"; done
 while tidelog log describe kv --output json | grep -q '"start":0'; do sleep 0.1; done
+tidelog backup create --to typed-backup
 kv put typed.toml a new; kv delete typed.toml c
 tidelog backup create --to typed-backup
+tidelog backup prune --from typed-backup --keep 0s --yes
 """
 # The commands whose connections to a new node are recorded.
 CONVERSATION = """
@@ -270,5 +275,6 @@ with tempfile.TemporaryDirectory() as work, contextlib.chdir(work):
     record_peer_hello()
     record_client_frames()
     pack("frames", "client.jsonl peer-hello.bin")
+    Path("out/types.txt").write_bytes(subprocess.check_output([here / "serialized-types.py"]))
     for file in sorted(shutil.copytree("out", here / f"version-{version}", dirs_exist_ok=True).iterdir()):
         print(file, file.stat().st_size, "bytes")
