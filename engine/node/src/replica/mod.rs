@@ -316,8 +316,8 @@ impl PartitionReplica {
 
     /// Updates the replica's fitness to lead, and reports it to the leader.
     pub(crate) fn assess_fitness(&mut self, cx: &mut Context<'_>) {
-        self.replica.environment_mut().is_missing_bucket = cx.cluster.bucket_access != BucketAccess::Working
-            && (self.replica.state().archived().is_some() || cx.cluster.is_tiered(self.id));
+        self.replica.environment_mut().is_missing_bucket =
+            cx.cluster.bucket_access != BucketAccess::Working && cx.cluster.uses_bucket(&self.replica);
         self.replica.environment_mut().machine_fitness = self.applier.assess(&self.replica, cx.clock.now);
         self.fitness.update(&self.replica, &mut cx.network.peers(), cx.clock.now);
     }
@@ -542,7 +542,7 @@ impl PartitionReplica {
                 outbox: cx.outbox,
                 effects,
                 clock: cx.clock,
-                cluster_tag: cx.cluster.tag,
+                cluster: cx.cluster,
             })
         });
         collected.finish(|| self.process_effects(cx, AppendSource::None))

@@ -26,6 +26,18 @@ pub(super) fn gap_error(id: PartitionId, first: Offset) -> RequestError {
     )
 }
 
+/// The error for a read of the records before `first` in a tiered log, if a recovery has skipped the entry that released
+/// them.
+pub(super) fn skipped_release_error(id: PartitionId, first: Offset) -> RequestError {
+    RequestError::unavailable(
+        UnavailableReason::Unreadable,
+        format!(
+            "a recovery has skipped the entry that archived or trimmed the last records before offset {first} of \
+             partition {id}. Continue at that offset, or trim the log to it"
+        ),
+    )
+}
+
 /// The error that readers and writers get while a log is being restored from a backup.
 pub(super) fn restoring_error() -> RequestError {
     RequestError::unavailable(UnavailableReason::Other, Rejection::Restoring.to_string())

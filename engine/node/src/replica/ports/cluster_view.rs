@@ -1,8 +1,8 @@
 //! The cluster's metadata, as far as this node has learned it from the consistent core.
 
 use crate::mailbox::archive::BucketAccess;
+use tidelog_consensus::Replica;
 use tidelog_metadata::{GrantedTokens, PartitionMap};
-use tidelog_types::PartitionId;
 
 /// A read-only view of the cluster's metadata. It may lag behind the consistent core.
 #[derive(Clone, Copy)]
@@ -18,8 +18,10 @@ pub(crate) struct ClusterView<'a> {
 }
 
 impl ClusterView<'_> {
-    /// Whether the old records of a partition move to the bucket.
-    pub(crate) fn is_tiered(&self, id: PartitionId) -> bool {
-        self.catalog.and_then(|map| map.log(map.entry(id)?.log)?.local_retention()).is_some()
+    /// Whether a replica's partition has records in the bucket, or is set to move its old records there.
+    pub(crate) fn uses_bucket(&self, replica: &Replica) -> bool {
+        let local_retention =
+            |map: &PartitionMap| map.log(map.entry(replica.partition())?.log)?.local_retention();
+        replica.state().archived().is_some() || self.catalog.and_then(local_retention).is_some()
     }
 }

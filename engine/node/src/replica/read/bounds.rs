@@ -186,14 +186,32 @@ pub(super) fn truncate_entries(buffers: &mut BufferList, last: Index, to: Option
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::replica::testing::entry_range;
-    use tidelog_types::RecoveryEpoch;
+    use crate::replica::testing::{entry_range, follower, header};
+    use tidelog_types::{BatchHead, Control, EntryMeta, RecoveryEpoch};
 
     const UNSEALED: Bounds =
         Bounds { start: Offset(10), end: Offset(20), recovery_epoch: RecoveryEpoch(1), sealed: false };
 
     fn read(bounds: Bounds, from: impl Into<Start>, to: Option<u64>) -> ReadLocation {
         locate(bounds, |_| Lineage::Shared, (from.into(), Offset::ZERO), to.map(Offset))
+    }
+
+    /// A restart has forgotten that entry 11 was committed, although the entries that it has released are gone.
+    #[test]
+    fn released_entries_count_as_trimmed_only_if_a_trim_accounts_for_them() {
+        let trim = Control::LogStart { index: Index(5), offset: Offset(4), prefix: Prefix::default() };
+        let prefix = Prefix::Archived(Archived { end: Offset(4), ..Archived::default() });
+        let offload = Control::LogStart { index: Index(5), offset: Offset::ZERO, prefix };
+        let [after_trim, after_offload] = [trim, offload].map(|control| {
+            follower(|log| {
+                let kind = RecordKind::LogStart;
+                log.entry(&EntryMeta { kind, control, batch: BatchHead::NONE, ..header(11).meta() });
+                log.low_water(Index(5));
+            })
+        });
+        assert!(!may_be_archived(&after_trim));
+        assert_eq!(committed_bounds(&after_offload).start, Offset::ZERO);
+        assert_eq!(find_source(&after_offload, Start::First, Offset::ZERO), Source::Uncommitted(Index(11)));
     }
 
     #[test]

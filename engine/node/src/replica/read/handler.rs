@@ -30,8 +30,10 @@ use crate::mailbox::inbox::RETRY_AFTER;
 use crate::mailbox::reply_to::ReplyTo;
 use crate::model::transport::Work;
 use crate::replica::apply::Applier;
-use crate::replica::ports::{Clients, LogReader, Outbox};
-use crate::replica::rejections::{TRANSFERRING, gap_error, request_error, restoring_error};
+use crate::replica::ports::{Clients, ClusterView, LogReader, Outbox};
+use crate::replica::rejections::{
+    TRANSFERRING, gap_error, request_error, restoring_error, skipped_release_error,
+};
 use crate::replica::repair::Repairer;
 use crate::request::{
     Bounds, ConsistencyLevel, InvalidReason, Records, Reply, RequestError, Response, Start,
@@ -60,7 +62,7 @@ pub(crate) struct ReadHandler<'a> {
     pub(crate) outbox: &'a mut Outbox,
     pub(crate) effects: RoundEffects<'a>,
     pub(crate) clock: Clock,
-    pub(crate) cluster_tag: u32,
+    pub(crate) cluster: ClusterView<'a>,
     /// The number of the next shard heartbeat. No earlier heartbeat can confirm a round that begins now.
     pub(crate) next_heartbeat: u64,
     /// Whether this replica cannot follow its leader until its disk completes a write.
@@ -111,7 +113,7 @@ impl ReadHandler<'_> {
                 let high_water = self.replica.watermarks().high_water;
                 let Position { index, generation } = token.position;
                 let invalid_token = |reason| Err(RequestError::invalid(InvalidReason::Token, reason));
-                if token.cluster != self.cluster_tag {
+                if token.cluster != self.cluster.tag {
                     self.clients.respond_to_readers(
                         read,
                         invalid_token("the read token is from a different cluster"),
@@ -792,8 +794,11 @@ impl ReadHandler<'_> {
             return self.clients.respond_to_readers(read, Err(error));
         };
         let skips_records = offsets.start > read.min_offset.max(self.replica.state().start());
-        if skips_records && self.replica.has_gap() && !is_by_time(&read) {
-            return self.clients.respond_to_readers(read, Err(gap_error(self.id, offsets.start)));
+        if skips_records
+            && !is_by_time(&read)
+            && let Some(error) = self.error_for_missing_records(offsets.start)
+        {
+            return self.clients.respond_to_readers(read, Err(error));
         }
         if matches!(read.from, Start::At(_)) && offsets.start > read.min_offset {
             let first = offsets.start.max(committed_bounds(self.replica).start);
@@ -812,6 +817,19 @@ impl ReadHandler<'_> {
             format!("the record at offset {start} of partition {} was not found in the WAL", self.id);
         self.clients
             .respond_to_readers(read, Err(RequestError::unavailable(UnavailableReason::Unreadable, reason)));
+    }
+
+    /// Returns the error for retained records before `first` that the WAL does not have, unless a trim has removed them.
+    fn error_for_missing_records(&self, first: Offset) -> Option<RequestError> {
+        if self.replica.has_gap() {
+            return Some(gap_error(self.id, first));
+        }
+        // A recovery that skips the log start which released these records keeps the release, but cannot know whether
+        // that log start had left them in the bucket.
+        let is_release_committed =
+            self.replica.watermarks().low_water <= self.replica.durability().log_start();
+        (is_release_committed && self.cluster.uses_bucket(self.replica))
+            .then(|| skipped_release_error(self.id, first))
     }
 
     /// Continues a client's read after its disk read.
@@ -908,7 +926,12 @@ mod tests {
                     outbox: &mut Outbox::default(),
                     effects,
                     clock: CLOCK,
-                    cluster_tag: 0,
+                    cluster: ClusterView {
+                        tag: 0,
+                        catalog: None,
+                        granted_tokens: &Default::default(),
+                        bucket_access: Default::default(),
+                    },
                     next_heartbeat: 1,
                 })
             });
@@ -1027,6 +1050,22 @@ mod tests {
             log.high_water(Index(11));
             log.low_water(Index(5));
         })
+    }
+
+    /// Regression test (simulator seed 250171): a recovery had skipped the corrupt entry that archived the offsets 2 and
+    /// 3. Their records were reported as trimmed, so readers skipped them.
+    #[test]
+    fn records_between_the_archive_and_the_first_entry_are_not_reported_as_trimmed() {
+        for from in [Offset(2).into(), Start::First] {
+            let read = PendingRead {
+                from,
+                min_offset: Offset(2),
+                ..PendingRead::new(CLOCK.now, CLIENT, ConsistencyLevel::Local, WaitPolicy::NONE)
+            };
+            let (mut fixture, replica) = (Fixture::default(), follower_with_archived_records(Offset(2)));
+            fixture.with_handler_of(replica, |reader| reader.on_disk_read(read, Ok(entry_range(5, 10))));
+            assert!(matches!(fixture.clients.responses(), [Err(RequestError::Unavailable { .. })]));
+        }
     }
 
     /// Regression: the replica reported an end before acknowledged records, which were in the bucket.
